@@ -1,6 +1,6 @@
 //! Counters of who talks to whom (control.md 9.2). A *flow aggregate* is all traffic between a
-//! container and one address at one server port. It has no client port, so any number of
-//! connections is one entry.
+//! container and one address at one server port. The client port is not part of the key, so any
+//! number of connections share one entry.
 
 use bytemuck::{Pod, Zeroable};
 
@@ -27,7 +27,7 @@ pub struct AggregateKey {
     pub port: u16,
     /// Number of the IP protocol.
     pub protocol: u8,
-    /// [`AggregateKey::OUTBOUND`], [`AggregateKey::DENIED`].
+    /// Bit set of [`AggregateKey::OUTBOUND`] and [`AggregateKey::DENIED`].
     pub flags: u8,
 }
 
@@ -37,9 +37,12 @@ impl AggregateKey {
     /// Network policy has dropped the packets at this port.
     pub const DENIED: u8 = 2;
 
-    /// Returns the key of `AGGR_QUOTAS`, whose upper 24 bits are the interface index. A port has a
-    /// quota for each role and verdict. As a server it has 64 of them, among which its clients are
-    /// spread, so that one of them cannot fill all.
+    /// Returns the key in `AGGR_QUOTAS` of the quota that this aggregate counts against. The upper
+    /// 24 bits are the interface index.
+    ///
+    /// A container's port has separate quotas for inbound and outbound, and for allowed and denied
+    /// traffic. Inbound traffic is further hashed by client address into 64 quotas, so that a
+    /// single client cannot use up all of them.
     #[must_use]
     #[inline(always)]
     pub const fn quota(&self) -> u32 {
@@ -56,7 +59,7 @@ impl AggregateKey {
         (self.ifindex << 8) | group_bits | self.flags as u32
     }
 
-    /// Returns the maximum number of entries of its quota.
+    /// Returns the maximum number of entries that this aggregate's quota allows.
     #[must_use]
     #[inline(always)]
     pub const fn limit(&self) -> u64 {
@@ -77,8 +80,8 @@ pub struct AggregateCounts {
     /// Number of sampled packets from the client. Each active flow is sampled at least once in ten
     /// seconds.
     pub samples: u32,
-    /// The same for the server's packets, including its first answer in each flow. Simultaneous
-    /// ones may count as one.
+    /// Number of sampled packets from the server, including its first reply in each flow. Packets
+    /// that are sampled at the same moment may be counted only once.
     pub accepted: u32,
     /// Length of the frames in both directions, counted only while `WATCHED` is set.
     pub bytes: u64,
@@ -88,9 +91,11 @@ pub struct AggregateCounts {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Pod, Zeroable)]
 pub struct AggregateQuota {
-    /// Number of entries of `AGGREGATES`. The daemon corrects it when it removes some.
+    /// Number of entries in `AGGREGATES` that count against this quota. The daemon corrects the
+    /// number when it removes entries.
     pub used: u64,
-    /// Number of connections for which there was no room, since the daemon has last looked.
+    /// Number of connections that went uncounted because there was no room for their entry, since
+    /// the daemon last read this value.
     pub lost: u64,
 }
 

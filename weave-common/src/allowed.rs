@@ -1,5 +1,9 @@
-//! Rules that bind addresses to hosts in a cluster with host keys (wire.md 13.11). The BPF programs
-//! and sleeve's threads both apply them, each with its own [`Frame`] and [`AllowedTable`].
+//! Anti-spoofing rules for a cluster with host keys: a host may only send from, and receive for,
+//! IP addresses that it owns or that an admin has granted to it (wire.md 13.11).
+//!
+//! `Packet` parses the addresses of a frame, and decides whether to accept the frame and where to
+//! send it. The BPF programs and sleeve, the userspace transport, share this code. Each brings its
+//! own implementation of [`Frame`] and [`AllowedTable`].
 
 use bytemuck::{Pod, Zeroable};
 
@@ -40,25 +44,26 @@ const ROUTER_ADVERTISEMENT: u8 = 134;
 const NEIGHBOUR_SOLICITATION: u8 = 135;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 const REDIRECT: u8 = 137;
-/// Hop limit without which receivers ignore these messages.
+/// Hop limit of valid neighbour discovery messages. Receivers ignore messages with any other.
 const DISCOVERY_HOP_LIMIT: u8 = 255;
 
 /// Key of `ALLOWED`. Prefix lengths count from the start of `space`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 pub struct AllowedKey {
-    /// [`AllowedKey::RECEIVERS`]; or [`AllowedKey::GRANTS`] or [`AllowedKey::HIDDEN`], plus a short
-    /// ID.
+    /// Selects the table within the map: [`AllowedKey::HOLDERS`], or a host's short ID added to
+    /// [`AllowedKey::GRANTS`] or [`AllowedKey::HIDDEN`].
     space: u64,
     ip: Ipv6,
 }
 
 impl AllowedKey {
-    /// Key space of the host that gets the packets for each prefix, and of the broadcast addresses.
+    /// Key space that maps each prefix to the host that receives its packets. It also lists the
+    /// broadcast addresses.
     pub const RECEIVERS: u32 = 1 << 16;
     /// Key space of the prefixes that a host has been granted.
     pub const GRANTS: u32 = 2 << 16;
-    /// Key space of the prefixes whose floods a host does not get.
+    /// Key space of the prefixes whose broadcast and multicast frames are not sent to a host.
     pub const HIDDEN: u32 = 3 << 16;
     /// Length of a key, in bits.
     pub const BITS: u32 = 8 * size_of::<Self>() as u32;
@@ -79,16 +84,16 @@ impl AllowedKey {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Pod, Zeroable)]
 pub struct AllowedEntry {
-    /// Peer name of the host. Only the next daemon reads it, which does not know the short IDs at
-    /// first.
+    /// Peer name of the host. The BPF programs ignore it. A restarted daemon reads it to identify
+    /// the host, because it does not know the short IDs yet.
     pub name: [u8; 6],
-    /// [`AllowedEntry::HOST`] with the host's short ID, [`AllowedEntry::OWNER`],
-    /// [`AllowedEntry::BROADCAST`].
+    /// The host's short ID, combined with the flags [`AllowedEntry::HOST`], [`AllowedEntry::OWNER`]
+    /// and [`AllowedEntry::BROADCAST`].
     pub value: u16,
 }
 
 impl AllowedEntry {
-    /// Bits of the short ID.
+    /// Mask that extracts the short ID from `value`.
     pub const SHORT_ID: u16 = 0xfff;
     /// The entry names a host.
     pub const HOST: u16 = 1 << 12;
@@ -123,19 +128,20 @@ pub trait AllowedTable {
     fn owns(&self, host: Self::Host, ip: Ipv6) -> bool;
     /// Returns whether an admin has granted an address to a host.
     fn is_granted(&self, host: Self::Host, ip: Ipv6) -> bool;
-    /// Returns whether an address is on a named network outside a host's scope.
+    /// Returns whether an address belongs to a named network that the host is not allowed to join.
     fn is_foreign(&self, host: Self::Host, ip: Ipv6) -> bool;
-    /// Returns the owner of an address, or else one of the other hosts to which it is granted.
+    /// Returns the host that owns an address or, failing that, a remote host with a grant for it.
     fn receiver(&self, ip: Ipv6) -> Option<Self::Host>;
     /// Returns whether an address is the broadcast address of a subnet on this host.
     fn is_broadcast(&self, ip: Ipv6) -> bool;
 }
 
-/// Content of a frame, as far as the rules differ.
+/// The kinds of frame that the rules treat differently.
 #[repr(u32)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum FrameContent {
-    /// Unreadable, or with a MAC address in its payload that is not the sender's.
+    /// The frame cannot be parsed, or its ARP or neighbour discovery payload gives a MAC address
+    /// other than the sender's.
     #[default]
     Invalid,
     /// Neither IP nor ARP.
@@ -144,7 +150,8 @@ enum FrameContent {
     Arp,
     /// Neighbour solicitation from a sender that has an address.
     Solicitation,
-    /// Neighbour advertisement or duplicate address detection, both of which claim their target.
+    /// Neighbour advertisement or duplicate address detection. In both, the sender claims the
+    /// target address as its own.
     Claim,
     RouterSolicitation,
     /// Router advertisement or redirect.
@@ -156,7 +163,8 @@ enum FrameContent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
     Refused,
-    /// The frame has no address that belongs to a host, and needs none.
+    /// The frame is of a kind that is accepted without a source address assigned to the host, such
+    /// as non-IP traffic or a flood from a link-local address.
     Anonymous,
     /// The address is in the host's part of the allocation range.
     Owned,
@@ -167,7 +175,8 @@ pub enum Admission {
 /// Where a frame that leaves this host is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameRoute<Host> {
-    /// As without host keys: to the host of the destination MAC address, or else to all.
+    /// To the host where the destination MAC address was learnt, or to all hosts if it is unknown.
+    /// Clusters without host keys route every frame this way.
     ByMac,
     /// To this host alone.
     To(Host),
@@ -175,8 +184,10 @@ pub enum FrameRoute<Host> {
     Refused,
 }
 
-/// Hosts that need an ARP or neighbour discovery message with a group MAC address. Such a message
-/// changes neighbour caches, so its origin sends each copy itself, even in a partial mesh.
+/// The hosts that must receive a broadcast or multicast ARP or neighbour discovery message.
+///
+/// These messages change neighbour caches, so they are never relayed. The originating host sends
+/// every copy itself, even if the mesh is not fully connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Audience {
     /// The message is a request, for the hosts that may use this address.
@@ -187,7 +198,8 @@ pub enum Audience {
     All,
 }
 
-/// Weight of a frame's claim to its source MAC address.
+/// How far a frame is trusted to tell on which host its source MAC address is. This decides whether
+/// the frame may overwrite a location that was learnt earlier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MacAuthority {
     /// The cluster has no host keys.
@@ -196,8 +208,8 @@ pub enum MacAuthority {
     Relayed,
     /// The frame comes from its origin.
     Direct,
-    /// The frame comes from its origin, and was admitted by a grant. Only its MAC address tells
-    /// which of the hosts with that grant is using it.
+    /// The frame comes from its origin, and its source IP address is granted to that host. Several
+    /// hosts can share a grant, so only the MAC address shows which one currently uses the address.
     Granted,
 }
 
@@ -215,16 +227,16 @@ impl MacAuthority {
         }
     }
 
-    /// Returns whether the frame may have a MAC address that was last seen on this host, and is no
-    /// container's own.
+    /// Returns whether the frame may take over a MAC address that was last seen on this host,
+    /// provided that the address is not assigned to a local container.
     #[must_use]
     #[inline(always)]
     pub fn takes_local(self) -> bool {
         matches!(self, Self::Unchecked | Self::Granted)
     }
 
-    /// Returns whether the frame moves a MAC address from another peer. `was_granted`: a frame with
-    /// [`Self::Granted`] has placed it there.
+    /// Returns whether the frame may take over a MAC address that was last seen at another peer.
+    /// `was_granted` says whether that location was learnt from a [`Self::Granted`] frame.
     #[must_use]
     #[inline(always)]
     pub fn takes_remote(self, was_granted: bool) -> bool {
@@ -232,7 +244,8 @@ impl MacAuthority {
     }
 }
 
-/// Addresses of a frame. Those of IPv4 are mapped, apart from the unspecified one, which is zero.
+/// The IP addresses and kind of a parsed frame. IPv4 addresses are stored as IPv4-mapped IPv6
+/// addresses, except for 0.0.0.0, which is stored as all zeros.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Packet {
@@ -245,8 +258,8 @@ pub struct Packet {
 }
 
 impl Packet {
-    /// Replaces the contents by those of a frame. Returning a new value would need stack space in
-    /// BPF.
+    /// Parses a frame into `self`. This works in place because returning a new value would use up
+    /// scarce BPF stack space.
     #[inline(always)]
     pub fn read(&mut self, frame: &(impl Frame + ?Sized)) {
         self.source = UNSPECIFIED;
@@ -276,7 +289,8 @@ impl Packet {
                 self.destination = mapped(destination);
                 Some(FrameContent::Ip)
             }
-            // No kernel accepts address lengths other than those of Ethernet and IPv4.
+            // The address lengths are not checked, because kernels only accept ARP for Ethernet and
+            // IPv4.
             ARP => {
                 self.source = mapped(frame.read(at + 14)?);
                 self.destination = mapped(frame.read(at + 24)?);
@@ -310,9 +324,10 @@ impl Packet {
         let at = at + IPV6_LEN;
         match next {
             ICMPV6 => self.read_icmpv6(frame, at, mac),
-            // Multicast DNS has this hop limit too.
+            // Multicast DNS also uses a hop limit of 255, so accept fragments if they carry UDP.
             FRAGMENT => (frame.read::<u8>(at)? == UDP).then_some(FrameContent::Ip),
-            // These could hide neighbour discovery (RFC 7113).
+            // Reject other extension headers, as they could hide a neighbour discovery message (RFC
+            // 7113).
             HOP_BY_HOP | ROUTING | DESTINATION => None,
             _ => Some(FrameContent::Ip),
         }
@@ -349,8 +364,8 @@ impl Packet {
         self.source
     }
 
-    /// Returns the address that a refused frame has claimed; zero if no grant would admit the
-    /// frame.
+    /// Returns the address that the sender would need a grant for to get this frame accepted, or
+    /// zero if the frame is invalid and no grant would help.
     #[must_use]
     #[inline(always)]
     pub fn claimed(&self) -> Ipv6 {
@@ -361,7 +376,8 @@ impl Packet {
         }
     }
 
-    /// Returns the address whose holder must get the frame; `None` if the MAC address decides.
+    /// Returns the IP address that determines the destination host, or `None` if the frame is
+    /// routed by its MAC address.
     #[must_use]
     #[inline(always)]
     pub fn addressee(&self) -> Option<Ipv6> {
@@ -391,14 +407,17 @@ impl Packet {
             FrameContent::Arp => Audience::Users(self.destination),
             FrameContent::Claim if !is_unspecified(self.source) => Audience::Clients(self.target),
             FrameContent::Claim | FrameContent::Solicitation => Audience::Users(self.target),
-            // Routers have a grant for the link-local addresses.
+            // Routers have a grant for the link-local range, so looking up the link-local source
+            // finds them.
             FrameContent::RouterSolicitation => Audience::Users(self.source),
             FrameContent::Router => Audience::All,
         })
     }
 
-    /// Returns whether `origin` may have sent the frame. `is_relayed`: another host has passed it
-    /// on, which only floods without an [`Audience`] allow.
+    /// Decides whether the host `origin` is allowed to send this frame.
+    ///
+    /// `is_relayed` says that the frame arrived through a third host. That is only allowed for
+    /// floods that have no [`Audience`].
     #[must_use]
     #[inline(always)]
     pub fn admit<T: AllowedTable>(
@@ -419,8 +438,9 @@ impl Packet {
 
         let may_be_anonymous = is_flood || self.kind == FrameContent::Arp || self.is_discovery();
         let by_source = admit_address(table, origin, self.source, may_be_anonymous);
-        // Ports keep networks apart by source address. A granted address could belong to a router's
-        // client, so check the destination as well.
+        // Named networks are normally kept apart by checking source addresses. A router with a
+        // grant forwards packets with its clients' source addresses, so check the destination as
+        // well.
         if by_source == Admission::Granted && table.is_foreign(origin, self.destination) {
             return Admission::Refused;
         }
@@ -456,7 +476,7 @@ impl Packet {
         host.map_or(FrameRoute::Refused, FrameRoute::To)
     }
 
-    /// Returns whether an ARP message is aimed at no other address than its sender's.
+    /// Returns whether an ARP message only announces its sender's address, and asks for no other.
     #[inline(always)]
     fn is_gratuitous(&self) -> bool {
         let target = self.destination;
@@ -496,16 +516,16 @@ fn admit_address<T: AllowedTable>(
     }
 }
 
-/// Returns whether all options of neighbour discovery that have a MAC address have this one.
-/// Receivers believe the option, not the Ethernet header.
+/// Returns whether every link-layer address option of a neighbour discovery message contains `mac`.
+/// Receivers trust these options over the Ethernet header, so they must not be forged.
 #[inline(always)]
 fn names_only(frame: &(impl Frame + ?Sized), mut at: usize, mac: [u16; 3]) -> bool {
     const SOURCE_MAC: u8 = 1;
     const TARGET_MAC: u8 = 2;
 
     for _ in 0..MAX_OPTIONS {
-        // Receivers discard messages with incomplete options or ones of length zero (RFC 4861
-        // section 4.6).
+        // Stop at a truncated or zero-length option. Such a message is harmless, because receivers
+        // discard it (RFC 4861 section 4.6).
         let Some([start, named @ ..]) = frame.read::<[u16; 4]>(at) else {
             return true;
         };
@@ -522,7 +542,7 @@ fn names_only(frame: &(impl Frame + ?Sized), mut at: usize, mac: [u16; 3]) -> bo
     false
 }
 
-// In BPF, a comparison of arrays may become a loop over their bytes.
+// Compare word by word, because `==` on arrays may compile to a loop over their bytes in BPF.
 #[inline(always)]
 fn is_same_mac(a: [u16; 3], b: [u16; 3]) -> bool {
     (a[0] ^ b[0]) | (a[1] ^ b[1]) | (a[2] ^ b[2]) == 0
@@ -533,7 +553,7 @@ fn is_vlan(ether_type: u16) -> bool {
     matches!(ether_type, 0x8100 | 0x88a8 | 0x9100)
 }
 
-/// Converts an IPv4 address in network byte order.
+/// Converts an IPv4 address in network byte order to the form that `Packet` stores.
 #[inline(always)]
 fn mapped(ip: u32) -> Ipv6 {
     if ip == 0 {

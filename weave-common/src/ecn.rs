@@ -3,13 +3,13 @@
 
 /// Bits of the ECN field.
 pub const MASK: u8 = 0b11;
-/// The sender does not understand marks.
+/// Not ECN-capable: the sender does not react to congestion marks.
 pub const NOT_ECT: u8 = 0b00;
-/// The sender understands marks. Some networks also use this value as a mild mark.
+/// ECN-capable, ECT(1). Some networks also use this value to signal mild congestion.
 pub const ECT_1: u8 = 0b01;
-/// The sender understands marks.
+/// ECN-capable, ECT(0): the sender reacts to congestion marks.
 pub const ECT_0: u8 = 0b10;
-/// A router has marked the packet as having met congestion.
+/// Congestion experienced: a congested router has marked the packet.
 pub const CE: u8 = 0b11;
 
 /// Returns the bits of the traffic class that are copied to the outer header.
@@ -26,17 +26,19 @@ pub const fn shift(is_ipv6: bool) -> u32 {
     if is_ipv6 { 4 } else { 0 }
 }
 
-/// Returns whether the traffic class of an outer header may change the inner packet: with [`ECT_1`]
-/// and [`CE`].
+/// Returns whether the outer header's ECN field is [`ECT_1`] or [`CE`]. Only these two values can
+/// change the inner packet on decapsulation.
 #[must_use]
 #[inline(always)]
 pub const fn may_mark(outer: u8) -> bool {
     outer & 1 != 0
 }
 
-/// Returns the first 16 bits of an IP header after its packet has left the tunnel (RFC 6040, figure
-/// 4). `None`: the packet must be dropped, as that is the only sign of congestion that its sender
-/// understands.
+/// Merges the outer header's ECN field into the first 16 bits of the inner IP header, and returns
+/// the new bits (RFC 6040, figure 4).
+///
+/// Returns `None` if the packet must be dropped: it met congestion, and its sender does not support
+/// ECN, so packet loss is the only way to signal that.
 #[must_use]
 #[inline(always)]
 pub const fn decapsulate(start: u16, is_ipv6: bool, outer: u8) -> Option<u16> {

@@ -1,19 +1,20 @@
-//! Selection of a packet's ESP tunnel inside a host (docs/reference/encryption.md). Nothing of this
-//! concerns the peer.
+//! How a host selects the ESP tunnel for a packet (docs/reference/encryption.md). These conventions
+//! are local to the host, and peers do not need to know them.
 //!
-//! The UDP source port of an outbound VXLAN packet selects an IPsec policy: it contains the
-//! tunnel's *slot*, and the lane. An inbound state replaces the source address by a *label*, which
-//! contains the short ID of its peer.
+//! The UDP source port of an outbound VXLAN packet selects an IPsec policy. The port encodes the
+//! *slot*, which tells apart tunnels to the same remote address, and the *lane*, which is one of
+//! the tunnel's parallel IPsec states. On inbound packets, the IPsec state replaces the source
+//! address with a *label*: a made-up address that encodes the peer's short ID.
 
 use bytemuck::{Pod, Zeroable};
 
 use crate::NextHop;
 
-/// Number of lanes of a tunnel, each with its own state.
+/// Number of lanes of a tunnel, each with its own IPsec state.
 pub const LANES: u16 = 4;
 /// Number of slots for one remote address. In slot 0, the address alone selects the tunnel.
 pub const SLOTS: u16 = 4096;
-/// First UDP source port of the VXLAN devices, and the one after the last.
+/// Range of UDP source ports that the VXLAN devices use, as start and exclusive end.
 pub const SOURCE_PORTS: (u16, u16) = (0x8000, 0x8000 + SLOTS * LANES);
 
 /// Returns the UDP source port of a lane in a slot.
@@ -43,8 +44,8 @@ pub const fn packet_hash(slot: u16, flow_hash: u32) -> u32 {
     (offset << (u32::BITS - (SLOTS * LANES).ilog2())) ^ (flow << 16) | flow
 }
 
-/// Returns the IPv4 source address of a peer's decrypted packets. Neither routes nor firewalls see
-/// it.
+/// Returns the made-up IPv4 source address that identifies a peer's decrypted packets. It never
+/// reaches the routing table or the firewall.
 #[must_use]
 pub const fn label(short_id: u16) -> [u8; 4] {
     let [high, low] = short_id.to_be_bytes();
@@ -61,15 +62,17 @@ pub const fn short_id_of(label: [u8; 4]) -> Option<u16> {
     }
 }
 
-/// End of a frame that sleeve's threads write to the VXLAN device, since a socket cannot choose its
-/// source port freely. Such a frame has zeros as MAC addresses, as only the daemon's have. Unlike a
-/// heartbeat, it has an EtherType.
+/// Trailer that tells the BPF programs which ESP tunnel a frame from userspace must take.
+///
+/// Sleeve's threads write such frames to the VXLAN device, because a UDP socket cannot choose its
+/// source port freely. The programs recognize them by their all-zero MAC addresses, which only the
+/// daemon uses, and by their EtherType, which heartbeats do not have.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Pod, Zeroable)]
 pub struct EspFrameTrailer {
     /// Addresses and slot of the tunnel.
     pub hop: NextHop,
-    /// Destination and source address of the frame.
+    /// The real destination and source MAC addresses of the frame.
     pub macs: [u8; 12],
     /// VNI of the packet.
     pub vni: u32,

@@ -1,5 +1,5 @@
-//! Filters that keep multicast from the ports and neighbours that have no listener for its group
-//! (wire.md 6.12).
+//! Multicast filtering: a group's frames are only sent to the containers and neighbouring peers
+//! that have a listener for the group (wire.md 6.12).
 
 use bytemuck::{Pod, Zeroable};
 
@@ -19,17 +19,18 @@ pub struct GroupListenerKey {
 }
 
 impl GroupListenerKey {
-    /// Distinguishes ports from neighbours.
+    /// Added to an interface index in `behind`, to distinguish it from a neighbour's short ID.
     pub const PORT: u64 = 1 << 32;
-    /// Says that all groups of this port or neighbour are listed. Without such an entry it gets
-    /// every group. The value sorts last, so it is written after the groups.
+    /// Pseudo-group that marks the list of groups of a port or neighbour as complete. Without this
+    /// entry, the port or neighbour receives every group. The value sorts last, so the daemon
+    /// writes it after the real groups.
     pub const COMPLETE: Ipv6 = [u64::MAX; 2];
 }
 
 crate::map_types!(GroupListenerKey);
 
-/// Returns whether an address is a group that only its listeners get: any but those of link-local
-/// scope.
+/// Returns whether an address is a multicast group that is only delivered to its listeners. This is
+/// true of all groups with a wider scope than link-local.
 #[must_use]
 #[inline(always)]
 pub fn is_filtered(address: Ipv6) -> bool {
@@ -40,7 +41,8 @@ pub fn is_filtered(address: Ipv6) -> bool {
     }
 }
 
-/// Returns the group of a frame that only listeners get. IGMP and MLD are not among these frames.
+/// Returns the destination group of a frame, if the frame should only be delivered to listeners.
+/// IGMP and MLD messages are never filtered.
 #[must_use]
 #[inline(always)]
 pub fn group(frame: &[u8]) -> Option<Ipv6> {

@@ -2,8 +2,8 @@
 
 use bytemuck::{Pod, Zeroable};
 
-/// Maximum number of entries of `SUBNETS`: subnet and gateway in both families of all networks,
-/// before and after a change.
+/// Maximum number of entries of `SUBNETS`. Each network needs a subnet and a gateway entry in both
+/// IP families, and old and new entries coexist during a change.
 pub const MAX_SUBNETS: u32 = 65536;
 /// Maximum number of entries of `GATEWAYS`.
 pub const MAX_GATEWAYS: u32 = 4096;
@@ -17,12 +17,12 @@ pub type NetworkId = u32;
 
 /// ID of the default network.
 pub const DEFAULT: NetworkId = 0;
-/// Flag in the ID of a network that has no exit.
+/// Flag in the ID of an internal network, whose containers cannot reach anything outside it.
 pub const INTERNAL: NetworkId = 1;
 /// Flag in the value of `SUBNETS` for the address of a network's gateway. It is not a part of the
 /// ID.
 pub const GATEWAY: NetworkId = 2;
-/// ID of a network that has no ports.
+/// Placeholder ID for a network that no container is on.
 pub const NOBODY: NetworkId = u32::MAX;
 
 /// Key of `MEMBERS`, whose values are 1. The map lists the exceptions to the rule that a port is
@@ -43,7 +43,7 @@ pub struct NetworkMemberKey {
 pub struct Gateway {
     /// Interface index of Docker's bridge, which has the gateway's address.
     pub bridge: u32,
-    /// Interface index of its link, a port of the weave bridge.
+    /// Interface index of the link that connects Docker's bridge to the weave bridge.
     pub link: u32,
 }
 

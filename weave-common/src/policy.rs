@@ -16,18 +16,19 @@ pub const MAP_VERSION: u32 = 2;
 pub const MAX_ADDRESSES: u32 = 1 << 20;
 /// Maximum number of port prefixes of all rule sets in one bank.
 pub const MAX_RULES: u32 = 1 << 20;
-/// Maximum number of entries that the names resolved behind one port have in `POLICY_NAMES`, and in
-/// `POLICY_NAMED`.
+/// Maximum number of entries that one container interface may have in each of `POLICY_NAMES` and
+/// `POLICY_NAMED`, the maps that record which domain names it has resolved.
 pub const MAX_NAMES_PER_PORT: usize = 4096;
-/// Size of these two maps, which take memory only for their entries. Linux 5.10 refuses a map that
-/// could reach 4 GiB.
+/// Capacity of `POLICY_NAMES` and `POLICY_NAMED`. Memory is only allocated for entries in use, but
+/// Linux 5.10 refuses to create a map that could grow to 4 GiB.
 pub const MAX_NAMES: usize = 1 << 23;
 /// Number of flows in a [`FlowSet`]. With seven, the kernel needs 512 bytes for a set.
 pub const FLOW_WAYS: usize = 7;
 /// Number of levels of a container's table of flows.
 pub const FLOW_LEVELS: u32 = 3;
-/// Time after a port's first rules in which packets of older UDP conversations are expected, in
-/// seconds. Keepalives come at least this often, as NAT routers forget a flow after this time.
+/// Time in seconds, after a container first gets rules, during which untracked UDP packets may
+/// belong to flows that began earlier. Live flows send keepalives at least this often, because NAT
+/// routers would otherwise forget them.
 pub const GRACE_S: u32 = 30;
 /// Maximum number of rules whose denials are counted separately.
 pub const MAX_COUNTED_RULES: u32 = 16384;
@@ -55,8 +56,8 @@ pub const FIRST_CLIENT_PORT: u16 = 32768;
 /// through this host. The kernel clears the field when a packet arrives from a container or a
 /// network. The firewall mark would not do, as other programs have claimed all its bits.
 pub mod mark {
-    /// The packet needs no ingress rule: a process of this host has sent it, or its real sender has
-    /// been judged.
+    /// The packet is exempt from ingress rules: either a process on this host sent it, or the rules
+    /// have already been applied to its original sender.
     pub const TRUSTED: u32 = 0x7765_0100;
     /// The packet belongs to a connection of `weave service`.
     pub const SERVICE: u32 = 0x7765_0200;
@@ -66,11 +67,11 @@ pub mod mark {
     /// Kubernetes: the packet is for the gateway, and its sender's egress rules have not been
     /// applied yet.
     pub const DEFERRED: u32 = 0x7765_0400;
-    /// Kubernetes: the packet is a reply that has passed its sender's port, and needs no second
-    /// verdict.
+    /// Kubernetes: the packet is a reply that was already checked at its sender's port, so it is
+    /// not checked again.
     pub const CHECKED: u32 = 0x7765_0500;
-    /// Kubernetes: as [`CHECKED`], on a connection that the receiver has opened to a translated
-    /// address. It needs no ingress rule, as its source address is that of the Service.
+    /// Kubernetes: like [`CHECKED`], but the receiver opened the connection to a Service address.
+    /// The reply has the Service as its source, so it is exempt from ingress rules.
     pub const ANSWER: u32 = 0x7765_0600;
     /// Kubernetes: connection tracking knows the packet's flow, and does not translate it.
     pub const TRACKED: u32 = 0x7765_0700;
@@ -163,8 +164,8 @@ impl Settings {
     pub const AFTER_NAT: u32 = 8;
     /// Some port has [`PortRules::is_secondary`].
     pub const SECONDARY_PORTS: u32 = 16;
-    /// No document exists: all rules come from the label `weave.egress`. Only the next daemon reads
-    /// this flag.
+    /// There are no policy documents, and all rules come from the container label `weave.egress`.
+    /// The BPF programs ignore this flag; the daemon reads it after a restart.
     pub const ONLY_LABELS: u32 = 32;
 }
 
@@ -174,7 +175,8 @@ impl Settings {
 pub struct HostSettings {
     /// MAC address of the bridge, as [`mac_word`] returns it.
     pub mac: u64,
-    /// Secret of the hash of flows, so that nobody can aim at the set of another's flow.
+    /// Secret seed for hashing flows. It stops an attacker from crafting flows that collide with
+    /// another flow's set and evict it.
     pub seed: u32,
     /// Number of sets in the last level of each table of flows.
     pub flow_sets: u32,
@@ -215,8 +217,9 @@ pub struct PortRules {
     pub rule_sets: [u32; 2],
     /// ID of the container's network namespace in that of the host; negative if unknown.
     pub netns_id: i32,
-    /// End of [`GRACE_S`], in seconds of the kernel's monotonic clock; 0 for none. Until then, the
-    /// ports of an unknown UDP flow decide which end has begun it.
+    /// End of the grace period ([`GRACE_S`]) in seconds of the kernel's monotonic clock, or 0 for
+    /// none. Until then, the port numbers of an untracked UDP flow are used to guess which end
+    /// started it.
     pub grace_until_s: u32,
     /// 1 for the host end of an interface that weave has not made, such as Docker's `eth0`
     /// (control.md 6.9); otherwise 0.
@@ -249,29 +252,30 @@ impl AddressKey {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Pod, Zeroable)]
 pub struct AddressIdentity {
-    /// Number shared by all addresses that no rule tells apart.
+    /// Number of the address's class. Addresses that all rules treat alike share one identity.
     pub identity: u32,
-    /// Number that changes when another container gets the address; [`AddressIdentity::HOST`]; or 0
-    /// outside the network.
+    /// Identifies the container that has the address, and changes when the address is reassigned.
+    /// It is [`AddressIdentity::HOST`] for this host, and 0 for addresses outside the network.
     pub owner: u32,
 }
 
 impl AddressIdentity {
-    /// Identity of addresses that no rule names. Its verdicts also apply where another identity has
-    /// none.
+    /// Identity of addresses that no rule mentions. Its verdicts are also the fallback when there
+    /// is no verdict for a more specific identity.
     pub const ANYONE: u32 = 0;
     /// Identity of frames whose addresses or ports cannot be read.
     pub const UNREADABLE: u32 = 1;
-    /// Identity of all receivers of a flooded frame together. It has only verdicts that deny.
+    /// Identity that represents all receivers of a flooded frame at once. Only deny verdicts are
+    /// stored for it.
     pub const EVERYONE: u32 = u32::MAX;
     /// Owner of the addresses of this host.
     pub const HOST: u32 = 1;
-    /// Bit in the owner of a container's address on a secondary port.
+    /// Flag in `owner`: the address belongs to a container interface that weave did not create.
     pub const SECONDARY: u32 = 1 << 31;
 }
 
-/// Key of `POLICY_RULES`, a longest-prefix map. Only protocol and port may be cut off by the
-/// prefix.
+/// Key of `POLICY_RULES`, a longest-prefix map. Every prefix covers the fields before `protocol`,
+/// so only the protocol and port can be wildcards.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 pub struct RuleKey {
@@ -292,9 +296,9 @@ impl RuleKey {
     pub const FIXED_BITS: u32 = 72;
 }
 
-/// Key of `POLICY_NAMED`, a longest-prefix map of the destinations that are open because a
-/// container has resolved their names (control.md 6.10). Only protocol and port may be cut off by
-/// the prefix.
+/// Key of `POLICY_NAMED`, a longest-prefix map of the destinations that a container may reach
+/// because it has resolved an allowed domain name to them (control.md 6.10). Only the protocol and
+/// port can be wildcards.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 pub struct NamedKey {
@@ -328,18 +332,20 @@ impl NameKey {
     pub const BITS: u32 = 224;
 }
 
-/// Value of `POLICY_NAMES`: a name that has led a container to an address. Times are seconds of the
-/// kernel's monotonic clock.
+/// Value of `POLICY_NAMES`: a domain name that a container has resolved to the address in the key.
+/// Times are in seconds of the kernel's monotonic clock.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Pod, Zeroable)]
 pub struct ResolvedName {
     /// Time of the latest answer.
     pub resolved_s: u32,
-    /// Time from which the entry stays only while the container uses the address.
+    /// Expiry time. After it, the entry is kept only as long as the container still uses the
+    /// address.
     pub expires_s: u32,
     /// 1 for a name of the cluster, 0 for one from an upstream server.
     pub is_local: u32,
-    /// [`AddressIdentity::owner`] of the address. The name does not lead to a later one.
+    /// [`AddressIdentity::owner`] of the address when the name was resolved. The entry stops
+    /// applying once the address is reassigned to another container.
     pub owner: u32,
     /// Name in lower case, without a final dot, and followed by zeros.
     pub name: [u8; 256],
@@ -390,7 +396,7 @@ impl Verdict {
     };
     /// Lowest number of a rule of a policy document.
     pub const FIRST_RULE: u32 = 16;
-    /// Bit in the number of a rule that denies only because no NetworkPolicy allows.
+    /// Flag in `rule`: the packet is denied by default, because no NetworkPolicy allows it.
     pub const ISOLATION: u32 = 1 << 31;
 }
 
@@ -415,8 +421,8 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// Protocol of the entries for the remaining fragments of an allowed packet. They have no
-    /// ports.
+    /// Pseudo-protocol of the entries that admit the later fragments of an allowed packet. Those
+    /// fragments carry no port numbers, so they are matched by `packet_id`.
     pub const FRAGMENTS: u32 = 256;
 
     /// Returns the fields as words.
@@ -426,7 +432,8 @@ impl Flow {
         bytemuck::cast_ref(self)
     }
 
-    /// Compares without a branch, which spares the verifier most of its work.
+    /// Returns whether two flows are equal. The comparison has no branches, which greatly reduces
+    /// the work of the BPF verifier.
     #[must_use]
     #[inline(always)]
     pub fn is_same(&self, other: &Self) -> bool {
@@ -436,16 +443,16 @@ impl Flow {
     }
 }
 
-/// Key of `POLICY_TRACKED`. Each port has two tables, one for each direction in which flows begin,
-/// so that neither another container nor a client can push out the flows that a container has
-/// begun.
+/// Key of `POLICY_TRACKED`. Each container interface has its own two tables, one for inbound and
+/// one for outbound flows. This way, neither other containers nor remote clients can evict the
+/// flows that a container has started.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 pub struct FlowSetKey {
     /// Interface index of the container's port.
     pub ifindex: u32,
-    /// [`Direction`] of the first packets in the highest byte's lowest bit, the level above it, the
-    /// index below it.
+    /// Bits 0 to 23 are the index of the set, bit 24 is the [`Direction`] of the flows' first
+    /// packets, and the higher bits are the level.
     pub set: u32,
 }
 
@@ -468,8 +475,8 @@ impl FlowSetKey {
     }
 }
 
-/// Value of `POLICY_TRACKED`: flows with the same hash. A flow that finds its set full goes to the
-/// next level.
+/// Value of `POLICY_TRACKED`: one bucket of a hash table of flows. If the bucket is full, a new
+/// flow is stored in the table's next, larger level.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Pod, Zeroable)]
 pub struct FlowSet {
@@ -487,7 +494,7 @@ pub struct FlowState {
     pub expires_s: u32,
     /// [`AddressIdentity::owner`] of the other end.
     pub owner: u32,
-    /// 1 if the container has sent a TCP FIN, or either end a reset.
+    /// 1 if the container has sent a TCP FIN, or if either end has sent a reset.
     pub is_closing: u64,
 }
 
@@ -519,8 +526,8 @@ pub const fn protocol_port(protocol: u8, port: u16) -> u32 {
     (protocol as u32) << 16 | port as u32
 }
 
-/// Positions in `__sk_buff::cb` by which `BPF_PROG_TEST_RUN` talks to the programs of network
-/// policy.
+/// Indexes into `__sk_buff::cb` for the arguments and results of the policy programs, when they are
+/// run with `BPF_PROG_TEST_RUN`.
 pub mod test_run {
     /// Input: interface index of the port.
     pub const PORT: usize = 0;

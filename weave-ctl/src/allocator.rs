@@ -3,8 +3,8 @@
 
 use std::alloc::{GlobalAlloc, Layout, System};
 
-/// Size of the largest block that is wiped, in bytes. Larger ones are tables and buffers without
-/// keys, and wiping would touch their unused pages.
+/// Size of the largest block that is wiped, in bytes. Larger blocks are tables and buffers that contain no
+/// keys, and wiping them would fault in their unused pages.
 const MAX_WIPED: usize = 128 << 10;
 
 #[global_allocator]
@@ -15,12 +15,12 @@ struct WipingAllocator;
 // SAFETY: all blocks come from the system's allocator, and return to it with the same layout.
 unsafe impl GlobalAlloc for WipingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: the caller has the same obligations.
+        // SAFETY: the caller upholds the contract of `alloc`, which is the same for `System`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: the caller has the same obligations.
+        // SAFETY: the caller upholds the contract of `alloc_zeroed`, which is the same for `System`.
         unsafe { System.alloc_zeroed(layout) }
     }
 
@@ -30,13 +30,13 @@ unsafe impl GlobalAlloc for WipingAllocator {
             unsafe { libc::explicit_bzero(block.cast(), layout.size()) };
         }
 
-        // SAFETY: the caller has the same obligations.
+        // SAFETY: the caller guarantees that the block was allocated here, by `System`, with this layout.
         unsafe { System.dealloc(block, layout) }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         if layout.size() > MAX_WIPED {
-            // SAFETY: the caller has the same obligations.
+            // SAFETY: the caller upholds the contract of `realloc`, which is the same for `System`.
             return unsafe { System.realloc(block, layout, size) };
         }
 

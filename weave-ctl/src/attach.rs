@@ -76,7 +76,7 @@ pub(crate) struct DetachArgs {
     network: Vec<Wanted>,
 }
 
-/// Returns the addresses that are given, and the container.
+/// Splits the positional arguments into the requested addresses and the container.
 fn split(args: &[String]) -> Result<(Requested, &str), Failure> {
     match address::leading(args)? {
         (_, [container]) if args.len() == 1 => Ok((Vec::new(), container)),
@@ -95,7 +95,8 @@ pub(super) async fn attach(args: AttachArgs, env: &Env) -> Outcome {
     let (mut wanted, container) = split(&args.args)?;
     wanted.extend(args.network);
 
-    // Other attachments need no grant, and are not slowed by the check.
+    // Only explicit addresses and `--allow-source` can require a grant from an admin. Skip the slow check
+    // for all other attachments.
     let may_need_grant = args.args.len() > 1 || args.allow_source.is_some();
 
     let settings = AttachSettings {

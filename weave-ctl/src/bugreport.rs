@@ -47,12 +47,14 @@ pub(super) async fn bugreport(args: BugreportArgs, env: &Env) -> Outcome {
         ));
     }
 
-    let failed = |error| failure!("cannot write to {}: {error}", path.display());
-    if is_stdout {
-        io::stdout().write_all(&report.archive).map_err(failed)?;
-        io::stdout().flush().map_err(failed)?;
+    let written = if is_stdout {
+        write_stdout(&report.archive)
     } else {
-        create_private(&path, &report.archive).map_err(failed)?;
+        create_private(&path, &report.archive)
+    };
+    written.map_err(|error| failure!("cannot write to {}: {error}", path.display()))?;
+
+    if !is_stdout {
         out(&format!("{}\n", path.display()));
     }
 
@@ -60,12 +62,18 @@ pub(super) async fn bugreport(args: BugreportArgs, env: &Env) -> Outcome {
     Ok(())
 }
 
+fn write_stdout(content: &[u8]) -> io::Result<()> {
+    io::stdout().write_all(content)?;
+    io::stdout().flush()
+}
+
 fn default_name() -> PathBuf {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     format!("weave-bugreport-{}.tar.gz", now.as_secs()).into()
 }
 
-/// Writes a private file. It must be new, because another user may have left a link under its name.
+/// Writes a file that only its owner can read. Fails if the path exists, because another user may have
+/// planted a link there.
 pub(crate) fn create_private(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut file = File::options()
         .write(true)

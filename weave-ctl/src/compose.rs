@@ -62,7 +62,8 @@ struct UpArgs {
     /// Check the hosts, and only show what would change
     #[arg(long)]
     dry_run: bool,
-    // People type these out of habit, and they are what happens anyway.
+    // These flags of `docker compose up` are accepted and ignored. People type them out of habit, and
+    // weave always behaves as if they were given.
     #[arg(short, long, hide = true)]
     detach: bool,
     #[arg(long, hide = true)]
@@ -140,13 +141,14 @@ impl SetupArgs {
         if self.all {
             return Some(ServiceChoice::All);
         }
-        let names = Services::from_iter(self.services.clone());
+
+        let names: Services = self.services.iter().cloned().collect();
         (self.none || !names.is_empty()).then_some(ServiceChoice::Only(names))
     }
 }
 
-// Accepted before the action, as Compose has them, and after it. A global option would lose the
-// values on one side.
+// These options are accepted both before the action, as in Compose, and after it. They aren't global
+// options, because clap would then drop the values given on one side.
 #[derive(Debug, Default, clap::Args)]
 struct ProjectArgs {
     /// Compose file; can be repeated

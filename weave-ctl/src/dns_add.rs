@@ -112,19 +112,23 @@ pub(super) async fn dns_remove(args: DnsRemoveArgs, env: &Env) -> Outcome {
 mod tests {
     use super::*;
 
-    #[test]
-    fn parsing_of_addresses_container_and_name() {
-        let raw = |args: &str, name: Option<&str>| RawArgs {
+    fn raw(args: &str, name: Option<&str>) -> RawArgs {
+        RawArgs {
             args: args.split(' ').map(str::to_owned).collect(),
             name: name.map(str::to_owned),
             help: None,
-        };
-        let [one, two] = ["10.0.0.1", "10.0.0.2"].map(|a| a.parse().unwrap());
+        }
+    }
+
+    #[test]
+    fn parsing_of_addresses_container_and_name() {
+        let [first, second] = ["10.0.0.1", "10.0.0.2"].map(|a| a.parse().unwrap());
+
         for (args, name, addresses, container) in [
             ("c", None, vec![], Some("c")),
             ("c", Some("n"), vec![], Some("c")),
-            ("10.0.0.1 10.0.0.2 c", None, vec![one, two], Some("c")),
-            ("10.0.0.1", Some("n"), vec![one], None),
+            ("10.0.0.1 10.0.0.2 c", None, vec![first, second], Some("c")),
+            ("10.0.0.1", Some("n"), vec![first], None),
             ("10.0.0.1.2", None, vec![], Some("10.0.0.1.2")),
             (
                 "fd00::1 c",
@@ -140,6 +144,7 @@ mod tests {
             };
             assert_eq!(raw(args, name).parse().unwrap(), expected, "{args}");
         }
+
         for (args, name) in [("10.0.0.1", None), ("c d", None), ("c 10.0.0.1", Some("n"))] {
             assert!(
                 raw(args, name)
@@ -150,6 +155,7 @@ mod tests {
                 "{args}"
             );
         }
+
         let bad = raw("10.0.0.300 c", None).parse().unwrap_err();
         assert_eq!(bad, Failure::new(1, "invalid IP Address: 10.0.0.300"));
     }

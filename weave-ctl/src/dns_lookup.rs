@@ -67,7 +67,8 @@ pub(super) async fn dns_lookup(args: DnsLookupArgs, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Returns `NAME.NETWORK.DOMAIN` or `NAME.PROJECT.DOMAIN` for each meaning of a short name.
+/// Returns `NAME.NETWORK.DOMAIN` or `NAME.PROJECT.DOMAIN` for each network or project in which the short
+/// name exists.
 fn full_names(dns: &Dns, short: &str) -> BTreeSet<String> {
     let domain = dns.domain.trim_end_matches('.');
     let mut full = BTreeSet::new();
@@ -84,15 +85,18 @@ fn full_names(dns: &Dns, short: &str) -> BTreeSet<String> {
     full
 }
 
+/// Returns the value from the environment if there is one, and otherwise fetches it from the daemon.
+async fn given_or_fetched(given: Option<&str>, path: &str, env: &Env) -> Result<String, Failure> {
+    match given {
+        Some(given) => Ok(given.to_owned()),
+        None => env.client().call("GET", path, &[]).await,
+    }
+}
+
 pub(super) async fn dns_args(format: Format, env: &Env) -> Outcome {
-    let client = env.client();
-    let given_or_get = async |given: &Option<String>, path| match given {
-        Some(given) => Ok(given.clone()),
-        None => client.call("GET", path, &[]).await,
-    };
     let both = async {
-        let domain = given_or_get(&env.dns_domain, "/domain").await?;
-        let address = given_or_get(&env.dns_address, "/dns-address").await?;
+        let domain = given_or_fetched(env.dns_domain.as_deref(), "/domain", env).await?;
+        let address = given_or_fetched(env.dns_address.as_deref(), "/dns-address", env).await?;
         Ok((address, domain))
     };
 
@@ -118,7 +122,7 @@ pub(super) async fn dns_args(format: Format, env: &Env) -> Outcome {
             format.print(&json!(null), "");
             Ok(())
         }
-        // The output becomes part of another command line, so nothing but options may be printed.
+        // Fail silently. The output is substituted into another command line, so it may only contain options.
         Err(failure) => Err(Failure::silent(failure.code)),
     }
 }

@@ -11,7 +11,7 @@ use super::{Env, Failure, Outcome, out};
 
 /// Exit status if the state cannot be determined.
 const UNKNOWN: u8 = 2;
-/// Time limit for all checks together. Those that ask another program also have their own.
+/// Time limit for all checks together. Checks that query another program also have their own limit.
 const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// Diagnose problems on this host or in the cluster

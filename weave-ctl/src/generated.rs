@@ -52,14 +52,14 @@ fn script(shell: Shell) -> String {
     let [short, long] = NAMES;
 
     match shell {
-        // One function serves both names, which zsh reads from the first line.
+        // One completion function serves both command names. zsh reads the names from the first line.
         Shell::Zsh => generate(generator, short).replacen(
             "#compdef weave",
             &format!("#compdef {short} {long}"),
             1,
         ),
         Shell::Bash => NAMES.map(|name| generate(generator, name)).concat(),
-        // The generator for fish omits the values of positional arguments.
+        // clap's generator for fish omits the values of positional arguments, so add the status pages by hand.
         Shell::Fish => {
             let pages = query::status_pages().collect::<Vec<_>>().join(" ");
             let scripts = NAMES.map(|name| {
@@ -140,12 +140,14 @@ mod tests {
                     command.get_name()
                 );
             }
+
             assert!(script.contains("weave-ctl"), "{shell:?}");
             assert!(
                 query::status_pages().all(|page| script.contains(page)),
                 "{shell:?}"
             );
         }
+
         assert!(script(Shell::Zsh).starts_with("#compdef weave weave-ctl\n"));
     }
 
@@ -156,6 +158,7 @@ mod tests {
             directory: directory.path().to_owned(),
         };
         man(&args).unwrap();
+
         let read = |name: &str| fs::read_to_string(directory.path().join(name)).unwrap();
         assert!(read("weave.1").contains("weave\\-status(1)"));
         for command in Command::command()
@@ -169,6 +172,7 @@ mod tests {
                 command.get_name()
             );
         }
+
         let nowhere = ManArgs {
             directory: directory.path().join("none"),
         };

@@ -1,5 +1,8 @@
-//! `weave invite`, `revoke`, `lock` and `recover`: the hosts of a cluster with host keys (cli.md
-//! 4.18).
+//! `weave invite`, `revoke`, `lock` and `recover`: commands that manage the members of a cluster with
+//! host keys (cli.md 4.18).
+//!
+//! This module defines their arguments and prints their results. The work is done by the daemon, and by
+//! `weave_launcher::trust`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -124,6 +127,18 @@ async fn cluster(client: &DaemonClient) -> Result<(Cluster, Router), Failure> {
     Ok((cluster, report.router))
 }
 
+/// Describes the role that an invitation grants, as a fragment of the "Valid for ..." message.
+fn describe_role(args: &InviteArgs) -> String {
+    if args.ephemeral {
+        let absence = units::duration(args.absence.as_secs());
+        format!(" at a time, each removed after an absence of {absence}")
+    } else if args.admin {
+        ", as admin".to_owned()
+    } else {
+        String::new()
+    }
+}
+
 pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
     let client = env.client();
 
@@ -141,7 +156,7 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
 
     let (cluster, router) = cluster(&client).await?;
     let uses = args.uses;
-    let is_admin = args.admin;
+    let role = describe_role(&args);
     let is_address_given = !args.address.is_empty();
     let scope = match args.project.as_slice() {
         [] => String::new(),
@@ -152,7 +167,7 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         projects: args.project,
         networks: args.network,
         uses,
-        is_admin,
+        is_admin: args.admin,
         absence: args.ephemeral.then_some(args.absence),
         lifetime: args.expires,
         addresses: args.address,
@@ -171,14 +186,6 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
     let hosts = match uses {
         1 => "one host".to_owned(),
         _ => format!("{uses} hosts"),
-    };
-    let role = if args.ephemeral {
-        let absence = units::duration(args.absence.as_secs());
-        format!(" at a time, each removed after an absence of {absence}")
-    } else if is_admin {
-        ", as admin".to_owned()
-    } else {
-        String::new()
     };
     let valid = format!(
         "Valid for {hosts}{role}{scope}, for {}. Keep it secret; 'weave invite --withdraw {id:.8}' cancels it.",

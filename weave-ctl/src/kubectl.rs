@@ -5,8 +5,8 @@
 //! command ── kubectl port-forward ──▶ pod weave-reader-0: relay ──▶ reader socket of that node's daemon
 //! ```
 //!
-//! The pods of the DaemonSet will not do: whoever may execute commands in them, or forward their
-//! ports, is root on the node.
+//! The relay runs in its own pod, and not in the pods of the DaemonSet, because anyone who may execute
+//! commands in those or forward their ports is effectively root on the node.
 
 use std::io::{self, BufRead as _, BufReader};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -54,7 +54,7 @@ pub(crate) fn is_plugin() -> bool {
 /// Runs a command against the cluster that kubectl is set up for.
 pub(crate) fn run(args: &[String]) -> Outcome {
     output::mark_own_command();
-    let (options, words) = split(args);
+    let PluginArgs { options, words } = split(args);
     if words.first().is_some_and(|name| name == "migrate") {
         return migrate(&words, options);
     }
@@ -62,7 +62,7 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     let command = parse_query(&words)?;
     let forward = KubectlPortForward::start(&options)?;
 
-    // Variables are meant for a daemon on the workstation itself.
+    // Ignore the process's environment variables, which are meant for a daemon on the workstation itself.
     let env =
         Env::from_lookup(|name| (name == "WEAVE_HTTP_ADDR").then(|| forward.address.to_string()));
     dispatch(command, &env, args).map_err(|mut failure| {
@@ -78,8 +78,8 @@ fn migrate(words: &[String], kubectl_options: Vec<String>) -> Outcome {
     weave_launcher::kube::migrate::run(&args, kubectl_options)
 }
 
-/// Returns advice with the commands in it as the user can type them: through kubectl, if this
-/// program is its plugin.
+/// If this program runs as kubectl's plugin, rewrites the `weave` commands in a piece of advice to their
+/// `kubectl weave` form. Otherwise returns the text unchanged.
 pub(crate) fn advice(text: &str) -> String {
     if is_plugin() {
         through_kubectl(text)
@@ -96,8 +96,15 @@ fn through_kubectl(text: &str) -> String {
     text
 }
 
-/// Returns the options for kubectl, and the words of the command.
-fn split(args: &[String]) -> (Vec<String>, Vec<String>) {
+/// Command line of the plugin, split into its two parts.
+struct PluginArgs {
+    /// Options to pass on to kubectl.
+    options: Vec<String>,
+    /// Words of the weave command.
+    words: Vec<String>,
+}
+
+fn split(args: &[String]) -> PluginArgs {
     const OPTIONS: [&str; 2] = ["--context", "--kubeconfig"];
 
     let mut options = Vec::new();
@@ -114,7 +121,7 @@ fn split(args: &[String]) -> (Vec<String>, Vec<String>) {
         }
     }
 
-    (options, words)
+    PluginArgs { options, words }
 }
 
 /// Parses a command that reads the cluster through the relay.
@@ -206,7 +213,8 @@ impl KubectlPortForward {
         let address = kubectl.0.stdout.take().and_then(|output| {
             let mut lines = BufReader::new(output).lines().map_while(Result::ok);
             let address = lines.find_map(|line| forwarded_from(&line));
-            // kubectl prints a line for each connection, and would block on a full pipe.
+            // Keep draining the output. kubectl prints a line for each connection, and would block on a full
+            // pipe.
             std::thread::spawn(move || lines.for_each(drop));
             address
         });
@@ -260,8 +268,8 @@ pub(crate) async fn relay(env: &Env) -> Outcome {
     }
 }
 
-/// Says that the daemon is down. A command that gets no answer would look for the cause on the
-/// workstation.
+/// Answers a request with an error that says that the node's daemon is down. Without an answer, the command
+/// would look for the cause on the workstation.
 async fn refuse(mut client: TcpStream) -> io::Result<()> {
     const TEXT: &str = "weave is not running on the node of the pod weave-reader-0. See 'kubectl -n kube-system get pods -o wide'.";
 
@@ -275,7 +283,7 @@ async fn refuse(mut client: TcpStream) -> io::Result<()> {
     client.write_all(response.as_bytes()).await?;
     client.shutdown().await?;
 
-    // Unread data would make the kernel reset the connection.
+    // Drain the request, because closing a socket with unread data makes the kernel reset the connection.
     tokio::io::copy(&mut client, &mut tokio::io::sink())
         .await
         .map(drop)
@@ -286,22 +294,27 @@ async fn refuse(mut client: TcpStream) -> io::Result<()> {
 mod tests {
     use super::*;
 
+    fn parse_line(line: &str) -> Result<(Vec<String>, Command), Failure> {
+        let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
+        let PluginArgs { options, words } = split(&args);
+
+        parse_query(&words).map(|command| (options, command))
+    }
+
     #[test]
     fn only_commands_that_read_the_cluster_run() {
-        let split = |line: &str| {
-            let (options, words) = split(&Vec::from_iter(line.split(' ').map(str::to_owned)));
-            parse_query(&words).map(|command| (options, command))
-        };
-        let (options, command) = split("--context lab doctor --kubeconfig=a").unwrap();
+        let (options, command) = parse_line("--context lab doctor --kubeconfig=a").unwrap();
         assert_eq!(options, ["--context=lab", "--kubeconfig=a"]);
         assert!(matches!(command, Command::Doctor(args) if args.all));
-        assert!(split("policy check a b:80").is_ok());
+
+        assert!(parse_line("policy check a b:80").is_ok());
         for line in ["reset", "doctor --fix", "policy delete a"] {
-            assert!(split(line).is_err(), "{line}");
+            assert!(parse_line(line).is_err(), "{line}");
         }
+
         for line in ["ls -A", "ping -n shop a b:80"] {
             assert!(
-                split(line).is_err_and(|failure| failure.text.contains("all namespaces")),
+                parse_line(line).is_err_and(|failure| failure.text.contains("all namespaces")),
                 "{line}"
             );
         }

@@ -144,8 +144,8 @@ enum Command {
 }
 
 impl Command {
-    /// Returns whether the command may run although Docker's client is set up for another machine:
-    /// it does not depend on this host's state, or it can only be meant for this host.
+    /// Returns whether the command may run even if Docker's client is set up for another machine. That applies
+    /// to commands that don't depend on this host's state, or that can only be meant for this host.
     fn skips_remote_docker_check(&self, env: &Env) -> bool {
         match self {
             Self::Launch(args) => args.is_daemon(env),
@@ -198,10 +198,10 @@ fn main() -> ExitCode {
     }
 }
 
-/// With `--json`, prints the error of a command that has no result, so that scripts always get
-/// JSON.
+/// With `--json`, prints a failure as JSON if the command hasn't printed anything, so that scripts always
+/// get JSON.
 fn print_json_error(args: &[String], failure: &Failure) {
-    // The arguments of `run` belong to another program.
+    // Ignore `--json` after `weave run`, whose arguments belong to another program.
     let is_run = args
         .iter()
         .find(|arg| *arg != "--local")
@@ -342,7 +342,7 @@ fn parse(args: &[String]) -> Result<Command, Failure> {
         }
         _ if takes_options => flag_error(&e, name),
         _ => {
-            // The parser's own usage text is cut off.
+            // Keep only the first paragraph of clap's message, which drops its usage text.
             let rendered = e.render().to_string();
             let reason = rendered
                 .lines()
@@ -440,8 +440,8 @@ pub(crate) fn out(text: &str) {
     let _ = try_out(text);
 }
 
-/// Prints on standard output. Returns the error of a closed pipe, for commands that would never end
-/// otherwise.
+/// Prints on standard output, and reports a closed pipe. Commands that stream output use this to know when
+/// to stop.
 fn try_out(text: &str) -> std::io::Result<()> {
     #[cfg(test)]
     tests::PRINTED.with_borrow_mut(|printed| printed.push_str(text));

@@ -1,4 +1,7 @@
-//! `weave network`: named networks (docs/reference/networks.md).
+//! `weave network`: lists, creates, inspects and removes named networks (docs/reference/networks.md).
+//!
+//! This module defines the arguments and formats the tables. `weave_operations::network` makes the
+//! changes in the daemon and in Docker.
 
 use std::net::Ipv4Addr;
 
@@ -109,7 +112,7 @@ pub(super) async fn network(args: NetworkArgs, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Tries all networks, and prints the names of those that are gone.
+/// Removes the networks, continuing after failures, and prints the name of each one that was removed.
 async fn remove(names: Vec<NetworkName>, env: &Env) -> Outcome {
     let mut outcome = Ok(());
 
@@ -126,7 +129,7 @@ async fn remove(names: Vec<NetworkName>, env: &Env) -> Outcome {
     outcome
 }
 
-/// Prints all networks with a name. There are several only after a partition.
+/// Prints all networks called `name`. There can be more than one after a network partition.
 async fn inspect(name: &str, format: Format, env: &Env) -> Outcome {
     let client = env.client();
     let mut networks = within(READ_TIMEOUT, client.send(&ListNetworks))

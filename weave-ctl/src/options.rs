@@ -118,8 +118,8 @@ pub(super) fn options(args: OptionsArgs, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Prints the configuration of the last start, or of the first one to come. Options that are set
-/// come first.
+/// Prints the configuration of the daemon's last start, or the one that it would use if it has never
+/// started. Options with non-default values come first.
 fn show(args: &OptionsArgs, env: &Env) -> Outcome {
     let effective = options::effective(env)?;
 
@@ -177,7 +177,7 @@ mod tests {
             ("ipv6 log-level debug", "--ipv6 --log-level debug"),
             ("--nickname port=1 -H fd://a", "--nickname port=1 -H fd://a"),
         ] {
-            let words = Vec::from_iter(given.split(' ').map(str::to_owned));
+            let words: Vec<String> = given.split(' ').map(str::to_owned).collect();
             assert_eq!(super::with_dashes(&words).join(" "), expected);
         }
     }

@@ -69,7 +69,7 @@ fn cells(host: &str, path: &PathRow) -> [String; 7] {
         None => path.via.as_ref().map(|relay| format!("via {relay}")),
     };
 
-    // The figures of any other path are missing or stale.
+    // Show round-trip time and loss only for a working path. For other paths they are missing or stale.
     let is_working = path.health == PathHealth::Working;
     let round_trip = if is_working {
         path.round_trip_micros
@@ -92,9 +92,8 @@ fn cells(host: &str, path: &PathRow) -> [String; 7] {
 mod tests {
     use super::*;
 
-    #[test]
-    fn only_a_working_path_shows_round_trip_and_loss() {
-        let row = |health| PathRow {
+    fn row(health: PathHealth) -> PathRow {
+        PathRow {
             transport: PathTransport::Esp,
             address: None,
             via: None,
@@ -103,8 +102,13 @@ mod tests {
             round_trip_micros: Some(900),
             loss_percent: 0,
             mtu: None,
-        };
+        }
+    }
+
+    #[test]
+    fn only_a_working_path_shows_round_trip_and_loss() {
         assert_eq!(cells("h2", &row(PathHealth::Working))[5], "0%");
+
         for health in [
             PathHealth::Validating,
             PathHealth::Blocked,

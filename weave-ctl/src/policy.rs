@@ -243,7 +243,7 @@ async fn check(
     Ok(())
 }
 
-/// Explains each distinct verdict once, denials last.
+/// Formats the verdicts, with identical ones merged and denials last.
 fn verdicts_text(verdicts: &[ConnectionVerdict], terminal: Terminal) -> String {
     let mut groups = BTreeMap::new();
     for verdict in verdicts {
@@ -290,7 +290,7 @@ fn read(names: Vec<String>) -> Result<Vec<PolicyFile>, Failure> {
     names.into_iter().map(read_file).collect()
 }
 
-/// Reads a file with documents; `-` stands for standard input.
+/// Reads a file with documents; `-` means standard input.
 fn read_file(name: String) -> Result<PolicyFile, Failure> {
     let (text, name) = match name.as_str() {
         "-" => (read_limited(io::stdin()), "standard input".to_owned()),
@@ -310,8 +310,8 @@ fn read_file(name: String) -> Result<PolicyFile, Failure> {
     }
 }
 
-/// Reads at most one byte more than a file may have, so that the caller notices one that is too
-/// large.
+/// Reads at most one byte more than the size limit, which is enough for the caller to detect an oversized
+/// file.
 fn read_limited(source: impl Read) -> io::Result<String> {
     io::read_to_string(source.take(MAX_FILE as u64 + 1))
 }
@@ -403,7 +403,9 @@ mod tests {
             has_several_backends: false,
             warnings: Vec::new(),
         });
+
         let text = verdicts_text(&verdicts, Terminal::from_process());
+
         assert_eq!(text.matches("allowed:").count(), 1);
         assert!(
             text.contains("2 of 3") && text.contains("denied:"),
@@ -427,6 +429,7 @@ mod tests {
             overridden: Vec::new(),
             warnings: Vec::new(),
         };
+
         assert_eq!(
             list_text(&list, 80),
             format!("NetworkPolicy {name}\n  applied on h1\n")

@@ -62,8 +62,8 @@ pub(super) async fn env(args: EnvArgs, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Says what to do if the current directory has a Compose project that the proxy will not attach.
-/// The proxy warns as well, but Compose 1 does not print that.
+/// Prints advice if the current directory has a Compose project that the proxy won't attach. The proxy sends
+/// a warning too, but Compose 1 doesn't print it.
 fn note_compose_file() {
     let files =
         ["compose", "docker-compose"].map(|name| [format!("{name}.yaml"), format!("{name}.yml")]);
@@ -107,8 +107,8 @@ pub(super) async fn config(format: Format, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Shell commands for `weave env`. The previous `DOCKER_HOST` is saved, unless that is the proxy
-/// already.
+/// Returns the shell commands for `weave env`. They save the current `DOCKER_HOST`, unless it already points
+/// to the proxy.
 fn exports(address: &str, current: &str) -> String {
     let proxy = shell::quote(address);
     if current == address {
@@ -135,6 +135,7 @@ mod tests {
     fn shell_commands() {
         let a = "unix:///a";
         let b = "tcp://b:1";
+
         assert_eq!(
             exports(a, b),
             "export DOCKER_HOST=unix:///a ORIG_DOCKER_HOST=tcp://b:1\n"
@@ -163,12 +164,14 @@ mod tests {
             let output = std::process::Command::new("sh")
                 .args(["-c", script, &printed])
                 .output()?;
+
             assert_eq!(
                 String::from_utf8_lossy(&output.stdout),
                 format!("{value}|x{value}")
             );
             assert!(shell::word(value).is_err(), "{value}");
         }
+
         Ok(())
     }
 }

@@ -109,25 +109,27 @@ fn table(mut rows: Vec<InterfaceRow>) -> String {
 mod tests {
     use super::*;
 
+    fn line_of(id: &str, mac: &str, cidrs: &[weave_types::address::IpNetwork]) -> String {
+        line(&InterfaceRow {
+            id: id.to_owned(),
+            name: None,
+            mac: mac.to_owned(),
+            addresses: cidrs.to_vec(),
+            limits: None,
+        })
+    }
+
     #[test]
     fn output_format() {
         let mac = "7a:00:00:00:00:01";
-        let line = |id: &str, mac: &str, cidrs: &[weave_types::address::IpNetwork], limits| {
-            line(&InterfaceRow {
-                id: id.to_owned(),
-                name: None,
-                mac: mac.to_owned(),
-                addresses: cidrs.to_vec(),
-                limits,
-            })
-        };
         let cidrs = ["10.2.1.1/24", "fd00:2::1/64"].map(|c| c.parse().unwrap());
+
         assert_eq!(
-            line("0123456789ab", mac, &cidrs, None),
+            line_of("0123456789ab", mac, &cidrs),
             "0123456789ab 7a:00:00:00:00:01 10.2.1.1/24 fd00:2::1/64\n"
         );
         assert_eq!(
-            line("weave:expose", mac, &[], None),
+            line_of("weave:expose", mac, &[]),
             "weave:expose 7a:00:00:00:00:01\n"
         );
     }

@@ -1,8 +1,8 @@
 //! Detection of a Docker client that is set up for another machine, by `DOCKER_HOST`, `-H` in
 //! `DOCKER_CLIENT_ARGS`, or a Docker context.
 //!
-//! Weave Net ran its commands on that machine (cli.md 1.1). This command always works on the local
-//! host, so it refuses instead of changing the wrong machine.
+//! Weave Net ran its commands on that other machine (cli.md 1.1). weave always works on the local host, so
+//! it refuses to run instead of changing the wrong machine.
 
 use std::fs;
 use std::net::{ToSocketAddrs as _, UdpSocket};
@@ -19,7 +19,7 @@ pub(super) fn check(env: &Env, command: &str) -> Outcome {
     if env.local {
         return Ok(());
     }
-    let Some((endpoint, setting)) = endpoint(env) else {
+    let Some(ConfiguredEndpoint { endpoint, setting }) = endpoint(env) else {
         return Ok(());
     };
 
@@ -32,18 +32,31 @@ pub(super) fn check(env: &Env, command: &str) -> Outcome {
     }
 }
 
-/// Endpoint of Docker that the `docker` command would use, and the setting that it comes from.
-fn endpoint(env: &Env) -> Option<(String, String)> {
+/// Docker endpoint that the user's settings select.
+struct ConfiguredEndpoint {
+    endpoint: String,
+    /// Name of the setting that selects it, as a prefix for messages.
+    setting: String,
+}
+
+/// Returns the endpoint that the `docker` command would use, unless that is the default.
+fn endpoint(env: &Env) -> Option<ConfiguredEndpoint> {
     let docker = &env.docker;
 
     if let Some(name) = &docker.context_from_args {
         return from_context(docker, name);
     }
     if let Some(host) = &docker.host_from_args {
-        return Some((host.clone(), "DOCKER_CLIENT_ARGS=-H ".to_owned()));
+        return Some(ConfiguredEndpoint {
+            endpoint: host.clone(),
+            setting: "DOCKER_CLIENT_ARGS=-H ".to_owned(),
+        });
     }
     if let Some(host) = &env.docker_host {
-        return Some((host.clone(), "DOCKER_HOST=".to_owned()));
+        return Some(ConfiguredEndpoint {
+            endpoint: host.clone(),
+            setting: "DOCKER_HOST=".to_owned(),
+        });
     }
 
     from_context(
@@ -52,11 +65,12 @@ fn endpoint(env: &Env) -> Option<(String, String)> {
     )
 }
 
-/// As `endpoint`, for the Docker context with this name.
-fn from_context(docker: &DockerEnv, name: &str) -> Option<(String, String)> {
-    let endpoint = context_endpoint(&docker.config_dir, name)?;
-
-    Some((endpoint, format!("Docker's context {name}: ")))
+/// Returns the endpoint of the Docker context with this name.
+fn from_context(docker: &DockerEnv, name: &str) -> Option<ConfiguredEndpoint> {
+    Some(ConfiguredEndpoint {
+        endpoint: context_endpoint(&docker.config_dir, name)?,
+        setting: format!("Docker's context {name}: "),
+    })
 }
 
 /// Context selected by `docker context use`.
@@ -110,13 +124,15 @@ mod tests {
     use super::super::tests::env;
     use super::*;
 
+    fn refused(docker: &str, local: bool) -> bool {
+        let mut env = env(&[("DOCKER_HOST", docker)]);
+        env.local = local;
+
+        check(&env, "status").is_err()
+    }
+
     #[test]
     fn commands_for_other_machines_are_refused() {
-        let refused = |docker: &str, local| {
-            let mut env = env(&[("DOCKER_HOST", docker)]);
-            env.local = local;
-            check(&env, "status").is_err()
-        };
         for here in [
             "",
             "unix:///var/run/docker.sock",
@@ -128,6 +144,7 @@ mod tests {
         ] {
             assert!(!refused(here, false), "{here}");
         }
+
         for there in [
             "ssh://no-such-name.invalid",
             "tcp://192.0.2.7:2375",
@@ -139,15 +156,17 @@ mod tests {
         }
     }
 
+    fn failure(args: &str) -> Option<crate::Failure> {
+        let env = env(&[
+            ("DOCKER_HOST", "tcp://127.0.0.1:2375"),
+            ("DOCKER_CLIENT_ARGS", args),
+        ]);
+
+        check(&env, "status").err()
+    }
+
     #[test]
     fn options_of_the_docker_command_are_respected() {
-        let failure = |args: &str| {
-            let env = env(&[
-                ("DOCKER_HOST", "tcp://127.0.0.1:2375"),
-                ("DOCKER_CLIENT_ARGS", args),
-            ]);
-            check(&env, "status").err()
-        };
         for option in ["-H ", "-H=", "-H", "--host=", "--host "] {
             let text = failure(&format!("--debug {option}tcp://192.0.2.7:2375"))
                 .unwrap()
@@ -163,6 +182,7 @@ mod tests {
             );
         }
         assert_eq!(failure("--debug"), None);
+
         // `-H` takes precedence over DOCKER_HOST.
         let env = env(&[
             ("DOCKER_HOST", "tcp://192.0.2.7:2375"),
@@ -187,13 +207,16 @@ mod tests {
                 serde_json::json!({ "Name": name, "Endpoints": { "docker": { "Host": host } } });
             fs::write(context.join("meta.json"), text.to_string()).unwrap();
         }
+
         let refused = |vars: &[(&str, &str)]| {
             let directory = [("DOCKER_CONFIG", directory.path().to_str().unwrap())];
             let env = env(&[&directory[..], vars].concat());
             check(&env, "status").is_err()
         };
+
         assert!(!refused(&[]) && !refused(&[("DOCKER_CONTEXT", "default")]));
         assert!(refused(&[("DOCKER_CONTEXT", "far")]) && !refused(&[("DOCKER_CONTEXT", "near")]));
+
         fs::write(
             directory.path().join("config.json"),
             r#"{"currentContext": "far"}"#,

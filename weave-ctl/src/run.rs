@@ -95,8 +95,9 @@ fn docker_run(args: &RunArgs) -> Result<Vec<String>, Failure> {
     // Docker uses the last `--detach`, so users can override this one with `--detach=false`.
     let mut command = vec!["run".to_owned(), "--detach".to_owned()];
 
-    // An empty WEAVE_CIDR attaches the container even if the daemon runs with --no-default-ipalloc.
-    // If the variable is set twice, the first value is used.
+    // Always set WEAVE_CIDR, because even an empty value attaches the container under --no-default-ipalloc.
+    // The exception is if the user sets it and gives no addresses: the proxy uses the first value, so this
+    // one would override theirs.
     if !addresses.is_empty() || !rest.iter().any(|arg| arg.contains(CIDR_VARIABLE)) {
         command.push(format!("--env={CIDR_VARIABLE}={}", addresses.join(" ")));
     }
@@ -128,15 +129,17 @@ mod tests {
     use super::super::tests::words;
     use super::*;
 
+    fn docker_args(line: &str) -> Result<Vec<String>, Failure> {
+        let parsed = crate::parse(&words(&format!("run {line}"))).unwrap();
+        let crate::Command::Run(args) = parsed else {
+            panic!("{parsed:?}")
+        };
+
+        docker_run(&args)
+    }
+
     #[test]
     fn arguments_for_docker() {
-        let docker_args = |line: &str| {
-            let parsed = super::super::parse(&words(&format!("run {line}"))).unwrap();
-            let super::super::Command::Run(args) = parsed else {
-                panic!("{parsed:?}")
-            };
-            docker_run(&args)
-        };
         for (line, expected) in [
             (
                 "-d --name c1 busybox top",
@@ -172,8 +175,10 @@ mod tests {
             let expected = words(&format!("run --detach {expected}"));
             assert_eq!(docker_args(line).unwrap(), expected, "{line}");
         }
+
         let two = docker_args("10.2.1.1/24 net:default -ti box sh").unwrap();
         assert_eq!(two[2], "--env=WEAVE_CIDR=10.2.1.1/24 net:default");
+
         for wrong in [
             "10.2.1.1/24",
             "10.2.1.1/24 --with-dns",

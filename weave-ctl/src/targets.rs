@@ -78,7 +78,7 @@ pub(super) async fn forget(args: ForgetArgs, env: &Env) -> Outcome {
 
     client.call("POST", "/forget", &form(&args.peer)).await?;
 
-    // The exit status stays 0, as in Weave Net.
+    // Warn if nothing was forgotten, but exit with 0 as Weave Net does.
     if let (Ok(before), Ok(after)) = (before, client.report().await)
         && before == after.router.targets
     {
@@ -96,8 +96,8 @@ pub(super) async fn prime(env: &Env) -> Outcome {
     primed.await.map(drop)
 }
 
-/// Says what `rmpeer` leaves undone. Weave Net's scripts expect it to succeed even for an unknown
-/// peer.
+/// Returns a warning if `rmpeer` won't have the effect that the user probably expects. This can't be an
+/// error, because scripts written for Weave Net expect success even for an unknown peer.
 fn removal_warning(report: &Report, peer: &str) -> Option<String> {
     let mut hosts = report.cluster.iter().flat_map(|cluster| &cluster.hosts);
     if let Some(host) = hosts.find(|host| host.name == peer || host.nick_name == peer) {
@@ -120,7 +120,7 @@ pub(super) async fn rmpeer(args: RmpeerArgs, env: &Env) -> Outcome {
     let mut outcome = Ok(());
 
     for peer in &args.peer {
-        // The report only improves messages.
+        // The report is needed only for the warning, so ignore a failure to get it.
         let warning = client
             .report()
             .await

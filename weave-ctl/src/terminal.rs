@@ -1,5 +1,7 @@
-//! What all reading commands share: `--json`, time limits, colours, tables, and pages that are
-//! refreshed.
+//! Output helpers that all read-only commands share.
+//!
+//! `Format` implements `--json`, and `Terminal` lays out and colours tables. The module also has the
+//! commands' time limits, progress messages, and pages that refresh at an interval.
 
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
@@ -15,13 +17,13 @@ const PROGRESS_AFTER: Duration = Duration::from_secs(1);
 
 /// Time limit of a command that reads the state of this host.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(20);
-/// The same for commands that boot scripts run, which wait up to a minute for a daemon that is
-/// starting.
+/// Time limit of commands that boot scripts run. They wait up to a minute for a daemon that is starting.
 pub const BOOT_TIMEOUT: Duration = Duration::from_secs(65);
 /// Width of a terminal whose size is unknown, and of paragraphs in a pipe.
 const DEFAULT_WIDTH: usize = 80;
 
-// Not a doc comment, which would replace the descriptions of the commands that include this.
+// This struct has no doc comment on purpose: clap would use it as the description of every command that
+// flattens the struct.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub struct Format {
     /// Print JSON
@@ -80,7 +82,7 @@ impl Terminal {
         }
     }
 
-    /// Returns the width available to tables. In a pipe, each row is one line.
+    /// Returns the width available to tables. It is unlimited in a pipe, so that each row stays on one line.
     pub fn table_width(self) -> usize {
         if self.is_terminal {
             self.width
@@ -184,9 +186,11 @@ mod tests {
                 [(Severity::Note, row.clone()), (Severity::Problem, row)],
             )
         };
+
         let plain = table(Colour::Off).concat();
         assert!(plain.contains(name) && !plain.contains('\x1b'));
         assert!(plain.lines().all(|line| line.len() <= 80), "{plain}");
+
         let coloured = table(Colour::On);
         assert!(!coloured[1].contains('\x1b') && coloured[2].starts_with("\x1b[31m"));
     }
@@ -212,6 +216,7 @@ mod tests {
                 turn => Ok(format!("page {turn}\n")),
             }
         });
+
         tokio::select! {
             ended = watching => panic!("{ended:?}"),
             () = seen.notified() => {}

@@ -1,5 +1,7 @@
-//! The usage text (cli.md 1.3): one screen of commands, with the descriptions from their
-//! definitions.
+//! The usage text that `weave help` prints (cli.md 1.3).
+//!
+//! It lists the commands on one screen. The main ones are grouped under headings, with the descriptions
+//! from their clap definitions, and the rest are only named.
 
 use clap::CommandFactory as _;
 
@@ -124,8 +126,8 @@ fn names_after<'a>(heading: &str, names: impl IntoIterator<Item = &'a str>) -> S
     text
 }
 
-/// Last line of an error about wrong arguments. The usage text would scroll the reason out of
-/// sight.
+/// Last line of an error about wrong arguments. It replaces the full usage text, which would scroll the
+/// reason out of sight.
 pub(crate) const HINT: &str =
     "'weave help' lists the commands, 'weave <command> --help' explains one.";
 
@@ -144,6 +146,7 @@ mod tests {
         let text = text();
         assert!(text.lines().count() <= 40, "{text}");
         assert!(text.lines().all(|line| line.len() <= WIDTH), "{text}");
+
         for command in Command::command()
             .get_subcommands()
             .filter(|command| !command.is_hide_set())
@@ -166,6 +169,7 @@ mod tests {
             command.get_bin_name().unwrap(),
             help.join("\n")
         );
+
         command
             .get_subcommands_mut()
             .filter(|command| command.get_name() != "help")
@@ -179,6 +183,7 @@ mod tests {
             "<!-- Written by: {update} -->\n# Command reference\n\n`weave` and `weave-ctl` are the same program.\n\n```text\n{}```\n",
             text()
         );
+
         let mut all = Command::command().term_width(100);
         all.build();
         for command in all
@@ -187,6 +192,7 @@ mod tests {
         {
             describe(command, &mut page);
         }
+
         let path = concat!(
             env!("CARGO_MANIFEST_DIR"),
             "/../docs/reference/command-line.md"
@@ -194,6 +200,7 @@ mod tests {
         if std::env::var_os("UPDATE_DOCS").is_some() {
             std::fs::write(path, &page).unwrap();
         }
+
         assert!(
             std::fs::read_to_string(path).unwrap() == page,
             "docs/reference/command-line.md is out of date: {update}"

@@ -1,7 +1,8 @@
-//! Counters of who talks to whom (control.md 9.2).
+//! Counts traffic by pair of endpoints, for `weave flows` and policy suggestions (control.md 9.2).
 //!
-//! A hash map costs too much for every packet. An array therefore remembers the flows that were
-//! seen lately, and only their first packet in some seconds goes on to the map.
+//! An *aggregate* in `AGGREGATES` sums up all flows between one container port, one remote address and one
+//! server port. A hash map lookup for every packet would be too slow. So the array `AGGR_FLOWS` remembers
+//! recent flows, and only one packet of a flow every few seconds, its *sample*, goes on to the map.
 #![expect(
     clippy::needless_borrows_for_generic_args,
     reason = "a copy of a key would need the stack"
@@ -25,11 +26,11 @@ use crate::packet::{
 
 const ON_DEMAND: usize = BPF_F_NO_PREALLOC as usize;
 const SLOT_BITS: u32 = 15;
-// Flags of TCP, in the fourth word of its header as it is read.
+// TCP flags, as bits of the header's fourth 32-bit word when that is read in little-endian order.
 const SYN: u32 = 0x0200;
 const RST: u32 = 0x0400;
 const ACK: u32 = 0x1000;
-/// Interval at which a flow is sampled, in ticks of the kernel: 1 to 10 s.
+/// Interval at which a flow is sampled, in kernel ticks (jiffies). That is 1 to 10 s, depending on `HZ`.
 const SAMPLE: u32 = 1024;
 /// Silence after which a flow without a handshake counts as a new one, in ticks.
 const SILENCE: u32 = 32 * SAMPLE;
@@ -49,23 +50,24 @@ pub static AGGREGATES: HashMap<
 pub static AGGR_QUOTAS: HashMap<u32, AggregateQuota, { MAX_QUOTAS as usize }, ON_DEMAND> =
     HashMap::new();
 
-/// [`WATCHED`] and [`ARMED`].
+/// Flags shared with the daemon, at the indices [`WATCHED`] and [`ARMED`].
 #[btf_map]
 pub static AGGR_FLAGS: Array<u32, 2> = Array::new();
 
-/// Wakes the daemon for a new connection, so that it finds the names before a container ends.
+/// Wakes the daemon when there is a new connection, so that it can look up the containers' names before a
+/// short-lived container exits.
 #[btf_map]
 pub static AGGR_EVENTS: RingBuf<u32, 65536> = RingBuf::new();
 
-/// Recent flows, by their hash. The upper half of a value is more of the hash, the lower half the
-/// tick of the last sample with [`DIRECTIONS`].
+/// Recent flows, indexed by their hash. The upper half of a value contains further bits of the hash, to
+/// detect collisions. The lower half is the tick of the last sample, combined with [`DIRECTIONS`].
 #[btf_map]
 pub static AGGR_FLOWS: Array<u64, { 1 << SLOT_BITS }> = Array::new();
 
 /// Counts a frame that passes a container's port in a direction, or is denied there.
 #[inline(always)]
 pub fn count(ctx: &TcContext, port: u32, direction: Direction, is_denied: bool) {
-    // SAFETY: a call within BPF, with the context of this program.
+    // SAFETY: the pointer passed is the context of the running program.
     core::hint::black_box(unsafe {
         count_aggregate(
             ctx.skb.skb,
@@ -75,8 +77,8 @@ pub fn count(ctx: &TcContext, port: u32, direction: Direction, is_denied: bool) 
     });
 }
 
-/// `flags` are those of [`AggregateKey`], as if the frame's sender were the client. The function is
-/// global, so that the verifier checks it once.
+/// Counts one frame. `flags` are the flags of [`AggregateKey`], on the assumption that the frame's sender is
+/// the client. This is a global BPF function so that the verifier checks it only once.
 ///
 /// # Safety
 /// `skb` is the context of the running program.
@@ -89,8 +91,8 @@ pub unsafe extern "C" fn count_aggregate(skb: *mut __sk_buff, port: u32, flags: 
     .into()
 }
 
-/// Returns whether the frame needs no counting. This is a shortcut of [`observe`] for the most
-/// common ones.
+/// Returns `Some(true)` if the frame's flow was sampled recently, so that the frame needs no counting. This
+/// is a shortcut that spares the most common frames, plain IPv4 TCP and UDP, the full [`observe`].
 #[inline(always)]
 fn is_sampled(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<bool> {
     const PORTS: usize = ETH_LEN + Ipv4Hdr::LEN;
@@ -104,7 +106,8 @@ fn is_sampled(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<bool> {
         return None;
     }
 
-    // A later fragment has no ports, and is not counted whatever the result is.
+    // In a non-first fragment these bytes aren't ports. That is harmless, because such fragments are never
+    // counted anyway.
     let (remote, ports) = match flags & AggregateKey::OUTBOUND {
         0 => (
             word::<u32, _>(frame, ETH_LEN + 12),
@@ -121,15 +124,15 @@ fn is_sampled(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<bool> {
 struct Recent {
     slot: *mut u64,
     found: u64,
-    /// Value for a sample at this moment.
+    /// Value to store in the slot if this packet becomes a sample.
     renewed: u64,
     /// Ticks since the flow's last sample; [`SILENCE`] if the slot has another flow.
     age: u32,
 }
 
 impl Recent {
-    /// `ports`: those of the container and of the other end, as in the header of a packet that it
-    /// sends.
+    /// Looks up the slot of a flow. `ports` contains the container's port and then the remote port, as they
+    /// appear in the header of a packet that the container sends.
     #[inline(always)]
     fn find(remote: u64, ports: u32, ifindex: u32, protocol: u8, flags: u8) -> Option<Self> {
         let mix = |value: u64| value.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -138,8 +141,8 @@ impl Recent {
         let hash = mix(mix(remote).rotate_left(32) ^ rest);
         let slot = AGGR_FLOWS.get_ptr_mut((hash >> (64 - SLOT_BITS)) as u32)?;
 
-        // SAFETY: a plain helper call, and an aligned integer of a map, which all CPUs read and
-        // write as a whole.
+        // SAFETY: the helper has no preconditions. `slot` points to an aligned integer in a map, which all CPUs
+        // read and write atomically.
         let (now, found) = unsafe { (bpf_jiffies64() as u32, slot.read_volatile()) };
         let now = now & !DIRECTIONS;
         let age = if (found >> 32) as u32 == (hash >> 17) as u32 {
@@ -172,10 +175,12 @@ impl Recent {
 
 #[inline(always)]
 fn is_watched() -> Option<bool> {
-    // SAFETY: an aligned integer of a map.
+    // SAFETY: the pointer refers to an aligned integer in a map.
     Some(unsafe { AGGR_FLAGS.get_ptr(WATCHED)?.read_volatile() } != 0)
 }
 
+/// Parses a frame and, if it is a sample or the start of a connection, updates its aggregate. Returns `None`
+/// if the frame isn't counted.
 #[inline(always)]
 fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
     let is_sent = flags & AggregateKey::OUTBOUND != 0;
@@ -194,7 +199,8 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
         }
         ETH_P_IPV6 => {
             let [first, a, b, c, d] = read::<[u64; 5]>(ctx, ETH_LEN)?;
-            // The first fragment has the ports behind a header of eight bytes.
+            // Skip a fragment header (44), which is eight bytes long. Only the first fragment has ports, so ignore
+            // the others.
             let (next, extension) = match (first >> 48) as u8 {
                 44 => (
                     read::<u32>(ctx, ETH_LEN + Ipv6Hdr::LEN)
@@ -259,8 +265,8 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
     }
 
     let is_syn = tcp & (SYN | ACK) == SYN;
-    // A flow without a handshake is new unless it answers a known aggregate. An echo reply is never
-    // new.
+    // For protocols without a handshake, a flow is new after a silence, unless it turns out below to be the
+    // reply to a known aggregate. An echo reply is never new.
     let mut is_new = is_syn || (protocol != TCP && recent.age >= SILENCE && (from != 0 || to == 0));
     let mut key = AggregateKey {
         remote,
@@ -284,8 +290,9 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
 
     let counts = match counts {
         Some(counts) => counts,
-        // The flow may be older than the entries. Its server is taken to have the lower port, if
-        // either has a low one. Only the container's own packets show that it takes part.
+        // No aggregate exists. Create one for a new connection, and also for a flow that began before counting
+        // did, taking the lower port as the server's if it is below the client range. Do the latter only for
+        // packets that the container sends, since only those prove that it takes part.
         None if is_new
             || (flags == AggregateKey::OUTBOUND
                 && tcp & SYN == 0
@@ -296,7 +303,7 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
         None => return None,
     };
 
-    // SAFETY: the fields are integers of maps' values.
+    // SAFETY: the pointers refer to integer fields in values of maps.
     unsafe {
         if is_watched {
             add(&raw mut (*counts).bytes, ctx.len().into());
@@ -322,7 +329,8 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
     Some(())
 }
 
-/// Creates an entry, or counts a new connection as lost.
+/// Creates an aggregate if its quota allows. If that fails for a new connection, counts the connection as
+/// lost.
 #[inline(always)]
 fn add_aggregate(key: &AggregateKey, is_new: bool) -> Option<*mut AggregateCounts> {
     let index = key.quota();
@@ -334,7 +342,7 @@ fn add_aggregate(key: &AggregateKey, is_new: bool) -> Option<*mut AggregateCount
     );
     let quota = AGGR_QUOTAS.get_ptr_mut(&index)?;
 
-    // SAFETY: the fields are integers of a map's value.
+    // SAFETY: the pointers refer to integer fields in a value of a map.
     unsafe {
         if (*quota).used < key.limit()
             && AGGREGATES
@@ -362,7 +370,8 @@ fn add_aggregate(key: &AggregateKey, is_new: bool) -> Option<*mut AggregateCount
 /// `counter` points into the value of a map.
 #[inline(always)]
 unsafe fn add(counter: *mut u64, amount: u64) {
-    // SAFETY: the caller's promise. Rust's atomic types lack this operation for BPF.
+    // SAFETY: the caller guarantees that the pointer is valid. This uses assembly because Rust's atomic types
+    // don't offer this operation on BPF.
     unsafe {
         #[cfg(target_arch = "bpf")]
         core::arch::asm!("lock *(u64 *)({0} + 0) += {1}", in(reg) counter, in(reg) amount);

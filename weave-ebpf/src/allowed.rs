@@ -1,8 +1,8 @@
-//! Allowed addresses of the hosts in a cluster with host keys: applies the rules of
-//! [`weave_common::allowed`] to the frames that leave and arrive (wire.md 13.11).
+//! Enforces which IP addresses each host may use, in a cluster with host keys. It applies the rules of
+//! [`weave_common::allowed`] to outgoing and incoming frames (wire.md 13.11).
 //!
-//! A frame is parsed into `PACKET`, from which the other functions read it: it would not fit on the
-//! stack, and global functions of Linux 5.10 take no pointers.
+//! A frame is first parsed into the per-CPU map `PACKET`, and the other functions read it from there. The
+//! parsed form would not fit on the stack, and global functions cannot take pointers in Linux 5.10.
 
 use core::mem::offset_of;
 
@@ -25,7 +25,8 @@ use crate::flow_cache::{self, SLOTS, Slot};
 use crate::maps::{ALLOWED, OWNERS, UNALLOWED, config, count, mac};
 use crate::packet::{ETH_LEN, ETH_P_IPV6, eth_words, header_at, store, word};
 
-/// Hop limit of neighbour discovery, whose admission depends on more than its addresses.
+/// Hop limit that identifies neighbour discovery. Such packets are never cached, because their admission
+/// depends on more than their addresses.
 pub const DISCOVERY_HOP_LIMIT: u8 = 255;
 
 // Kinds of cached look-up. A cache key combines one of them with a peer's short ID.
@@ -35,7 +36,7 @@ const ADMIT_RELAYED: u32 = 3 << 16;
 /// Result of a cache miss.
 const UNKNOWN: u32 = u32::MAX;
 
-// Values in place of a short ID.
+// Special values that the routing functions return instead of a peer's short ID.
 /// No peer: the destination MAC address is unknown or a group, and the frame is flooded.
 pub const ALL: u32 = MAX_PEERS;
 /// The frame must not be sent.
@@ -62,8 +63,8 @@ pub fn relays_floods(config: &Config) -> bool {
     config.flags & Config::SHARES_TREE != 0
 }
 
-/// Returns the peer that gets a frame of this host, or [`ALL`] or [`NOBODY`]. `by_mac` is the peer
-/// of the destination MAC address, or [`ALL`]. Refusals are counted.
+/// Returns the peer to which an outgoing frame should be sent, or [`ALL`] or [`NOBODY`]. `by_mac` is the peer
+/// at which the destination MAC address was learnt, or [`ALL`]. Refusals are counted.
 #[inline(always)]
 pub fn route(ctx: &TcContext, config: &Config, by_mac: u32) -> u32 {
     if !is_on(config) {
@@ -83,7 +84,8 @@ pub fn route(ctx: &TcContext, config: &Config, by_mac: u32) -> u32 {
     } else if peer != config.short_id
         && admit_packet(config.short_id, 0) == Admission::Refused as u32
     {
-        // The receiver decides, but the sender's operator should learn of it too.
+        // The receiver will refuse this frame's source address. Send it anyway, but record the refusal so that
+        // this host's operator sees the problem too.
         count!(ctx, sent_unallowed);
         core::hint::black_box(record_refusal(config.short_id, 0));
     } else {
@@ -93,8 +95,7 @@ pub fn route(ctx: &TcContext, config: &Config, by_mac: u32) -> u32 {
     peer
 }
 
-/// Returns whether [`route`] would choose the peer of the destination MAC address, and count
-/// nothing.
+/// Returns whether [`route`] would simply choose `by_mac`, without counting any refusal.
 #[inline(always)]
 pub fn agrees(ctx: &TcContext, config: &Config, by_mac: u32) -> bool {
     if !is_on(config) {
@@ -105,8 +106,8 @@ pub fn agrees(ctx: &TcContext, config: &Config, by_mac: u32) -> bool {
     route_packet(by_mac) == by_mac && admit_packet(config.short_id, 0) != Admission::Refused as u32
 }
 
-/// Returns the authority of a frame from the peer `src`; `None` if the frame is refused, which is
-/// counted.
+/// Checks the source address of a frame from the peer `src`, and returns how far the frame may be trusted for
+/// MAC learning. Returns `None`, and counts that, if the frame is refused.
 #[inline(always)]
 pub fn admit(ctx: &TcContext, config: &Config, src: u32, is_relayed: bool) -> Option<MacAuthority> {
     if !is_on(config) {
@@ -138,8 +139,8 @@ pub fn admit(ctx: &TcContext, config: &Config, src: u32, is_relayed: bool) -> Op
     None
 }
 
-/// As [`admit`], for a frame at byte `start` that comes from `src` itself. Returns `None`, and
-/// counts nothing, unless the result follows from the source address alone, and so may be cached.
+/// Like [`admit`], for a frame that begins at byte `start` and comes directly from `src`. It succeeds only if
+/// the source address alone justifies admission, so that the result can be cached. Counts nothing.
 #[inline(always)]
 pub fn admit_by_address(ctx: &TcContext, start: u32, src: u32) -> Option<MacAuthority> {
     parse(ctx, start);
@@ -149,21 +150,22 @@ pub fn admit_by_address(ctx: &TcContext, start: u32, src: u32) -> Option<MacAuth
         .then_some(MacAuthority::of(is_granted, false))
 }
 
-/// Gives a frame the MAC address of the interface on this host that has its destination address,
-/// and returns the location. The sender's neighbour cache may be stale or poisoned.
+/// Rewrites a frame's destination MAC address to that of the local interface which owns its destination IP
+/// address, and returns where that interface is. This guards against a stale or poisoned neighbour cache at
+/// the sender.
 #[inline(never)]
 pub fn readdress(ctx: &TcContext) -> Option<&'static MacEntry> {
     parse(ctx, 0);
     let ip = PACKET.get(0)?.addressee()?;
-    // SAFETY: as in `maps::mac`.
+    // SAFETY: a map entry stays valid while the program runs; see `maps::mac`.
     let address = unsafe { OWNERS.get(ip) }?.mac;
     let to = mac(address).filter(|to| to.flags & MacEntry::LOCAL != 0)?;
     count!(readdressed);
     store(ctx, &address).then_some(to)
 }
 
-/// Returns whether a flood is kept from a neighbour, and counts that. A neighbour that passes
-/// floods on needs all of them.
+/// Returns whether a flooded frame must be withheld from a neighbour, and counts that. Nothing is withheld if
+/// hosts relay floods, because the neighbour then has to pass all of them on.
 #[inline(always)]
 pub fn is_hidden(ctx: &TcContext, neighbour: u32) -> bool {
     if !config().is_some_and(|config| is_on(config) && !relays_floods(config)) {
@@ -180,9 +182,8 @@ pub fn is_hidden(ctx: &TcContext, neighbour: u32) -> bool {
     is_hidden
 }
 
-/// Returns [`ALL`] if a flood follows the spanning tree, which ARP and neighbour discovery do not
-/// in a partial mesh. For these it returns the peer that owns the requested address, or else
-/// [`NOBODY`].
+/// Returns [`ALL`] if a flood should follow the spanning tree. In a partial mesh, ARP and neighbour discovery
+/// are not flooded: for those it returns the peer that owns the requested address, or else [`NOBODY`].
 #[inline(always)]
 pub fn flood_route(ctx: &TcContext, config: &Config) -> u32 {
     if !is_on(config) || !relays_floods(config) {
@@ -206,7 +207,7 @@ impl Frame for Inner {
     }
 }
 
-/// Contents of `ALLOWED`, with short IDs for the hosts.
+/// Adapter that lets the shared rules query the map `ALLOWED`. Hosts are identified by their short IDs.
 struct Trie;
 
 impl AllowedTable for Trie {
@@ -243,24 +244,26 @@ impl AllowedTable for Trie {
 
 #[inline(always)]
 fn parse(ctx: &TcContext, start: u32) {
-    // SAFETY: a call within BPF, with the context of this program.
+    // SAFETY: the pointer passed is the context of the running program.
     core::hint::black_box(unsafe { parse_packet(ctx.skb.skb, start) });
 }
 
 #[inline(always)]
 fn cached(ctx: &TcContext, question: u32, answer: u32) -> u32 {
-    // SAFETY: a call within BPF, with the context of this program.
+    // SAFETY: the pointer passed is the context of the running program.
     unsafe { cached_answer(ctx.skb.skb, question, answer) }
 }
 
-/// Returns the value of the longest prefix of an address in a key space; 0 if there is none.
+/// Returns the value of the longest prefix that matches `ip` in one key space of `ALLOWED`, or 0 if none
+/// matches.
 #[inline(always)]
 fn look_up(space: u32, ip: Ipv6) -> u16 {
     allowed_entry(space, ip[0], ip[1]) as u16
 }
 
-// The functions without mangled names are global, so that the verifier checks them once and not at
-// each call. They must return a value, which `black_box` keeps the compiler from removing.
+// The `no_mangle` functions below are global BPF functions, which the verifier checks once instead of at every
+// call. They must return a value, so callers that ignore it use `black_box` to stop the compiler from
+// removing it.
 
 /// Parses the frame at byte `start` into `PACKET`.
 ///
@@ -321,8 +324,8 @@ extern "C" fn route_flood(own_id: u32) -> u32 {
     }
 }
 
-/// Records the source address of `PACKET`, or its destination, as one that a peer lacks, so that
-/// `weave doctor` can name it.
+/// Records that a peer isn't allowed to use the source address of `PACKET`, or its destination address, so
+/// that `weave doctor` can report it.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn record_refusal(peer: u32, is_destination: u32) -> u32 {
@@ -340,7 +343,7 @@ extern "C" fn record_refusal(peer: u32, is_destination: u32) -> u32 {
     }
 
     let refusal = RefusedFrame {
-        // SAFETY: plain helper call.
+        // SAFETY: the verifier checks the arguments of this BPF helper.
         time_ns: unsafe { bpf_ktime_get_ns() },
         ip,
         ..RefusedFrame::default()
@@ -356,8 +359,9 @@ extern "C" fn allowed_entry(space: u32, high: u64, low: u64) -> u32 {
     ALLOWED.get(&key).map_or(0, |entry| entry.value.into())
 }
 
-/// Returns the cached answer to a question about a frame, or [`UNKNOWN`]. Any other `answer` is
-/// stored, unless a map has changed since the question was first asked.
+/// Reads or writes the cache for one kind of lookup, `question`, on a frame. If `answer` is [`UNKNOWN`],
+/// returns the cached result, or [`UNKNOWN`] on a miss. Otherwise stores `answer`, unless a map has changed
+/// since the miss.
 ///
 /// # Safety
 /// `skb` is the context of the running program.
@@ -375,7 +379,8 @@ unsafe extern "C" fn cached_answer(skb: *mut __sk_buff, question: u32, answer: u
     UNKNOWN
 }
 
-/// Returns `None` unless the answer follows from the Ethernet header and the IP addresses.
+/// Returns the cache key for a frame, or `None` if the result depends on more than its Ethernet header and IP
+/// addresses.
 #[inline(always)]
 fn cache_key(ctx: &TcContext, question: u32) -> Option<flow_cache::Key> {
     const HOP_LIMIT: usize = ETH_LEN + offset_of!(Ipv6Hdr, hop_limit);

@@ -1,4 +1,4 @@
-//! Decapsulation: VXLAN packets for containers on this host.
+//! Decapsulates VXLAN packets that are addressed to containers on this host.
 
 use aya_ebpf::bindings::{
     BPF_F_ADJ_ROOM_FIXED_GSO, BPF_F_ADJ_ROOM_NO_CSUM_RESET, bpf_adj_room_mode,
@@ -11,14 +11,16 @@ use crate::maps::{count, count_received};
 use crate::outer::{Outer, OuterIp};
 use crate::packet::{DROP, NEXT, Size, eth_words, redirect_peer, set_eth_words, start_mut};
 
-/// Flags of `adjust_room`: segments keep their size, and a verified checksum stays so.
+/// Flags for `adjust_room`: GSO segments keep their size, and a checksum that was already verified stays
+/// marked as verified.
 pub const FLAGS: u64 = BPF_F_ADJ_ROOM_FIXED_GSO as u64 | BPF_F_ADJ_ROOM_NO_CSUM_RESET as u64;
 
 /// Destination and sender of a VXLAN packet that goes straight into a container.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct Delivery {
-    /// Interface index of the container's port; 0 in the flow cache if there is no such delivery.
+    /// Interface index of the container's port. In the flow cache, 0 means that the packet cannot be delivered
+    /// directly.
     pub port: u32,
     /// Short ID of the neighbour that has sent the packet.
     pub neighbour: u32,
@@ -46,8 +48,8 @@ pub fn deliver<I: OuterIp>(ctx: &TcContext, outer: &Outer<I>, delivery: Delivery
         )
         .is_err()
     {
-        // The kernel cannot change the protocol between IPv4 and IPv6 (before 6.3), or the inner
-        // packet is shorter than its header. The VXLAN device removes the headers instead.
+        // This fails if the inner and outer IP versions differ (before Linux 6.3), or if the inner packet is
+        // shorter than its header. Leave it to the kernel's VXLAN device to remove the headers then.
         count!(to_stack);
         return NEXT;
     }

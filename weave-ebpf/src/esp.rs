@@ -1,5 +1,4 @@
-//! ESP tunnels with a slot: the program at the xfrm device, where their decrypted packets arrive,
-//! and the frames that sleeve's threads send into them.
+//! ESP tunnels that have a *slot*, a number that tells apart tunnels to the same remote address. `ingress` handles their decrypted packets at the xfrm device, and `send_for_sleeve` sends frames from the daemon's sleeve threads into them.
 
 use aya_ebpf::bindings::{BPF_F_INGRESS, bpf_adj_room_mode, bpf_hdr_start_off};
 use aya_ebpf::helpers::generated::{
@@ -17,12 +16,12 @@ use crate::packet::{
 use crate::underlay::is_valid;
 use crate::{decap, encap};
 
-/// The IPsec states write an IPv4 header, whichever family the underlay has.
+/// Outer headers of a decrypted packet. The IPsec states always write an IPv4 header, even on an IPv6 underlay.
 type Headers = Outer<Ipv4Hdr>;
 
 /// Length of the shortest packet from which the kernel removes the headers, in bytes.
 const MIN_LEN: u32 = (size_of::<Headers>() + Ipv4Hdr::LEN) as u32;
-/// First word of `skb->cb` if the others hold a [`Decrypted`].
+/// Value in the first word of `skb->cb` which shows that the other words contain a [`Decrypted`].
 const MAGIC: u32 = 0x7765_6176;
 
 /// Metadata from a frame's removed headers. It reaches the VXLAN device in `skb->cb`.
@@ -31,7 +30,7 @@ pub struct Decrypted {
     /// Short ID of the peer whose key has protected the frame.
     pub from: u32,
     pub vni: u32,
-    /// Number of segments, which the kernel forgets with the headers.
+    /// Number of GSO segments. It is saved here because the kernel resets it when the headers are removed.
     pub packets: u32,
     pub ttl: u8,
     /// Traffic class, with the ECN field.
@@ -53,11 +52,11 @@ impl Decrypted {
         set(4, (u32::from(self.class) << 8) | u32::from(self.ttl));
     }
 
-    /// Reads the values of a frame without a tunnel key. Frames from the network have one, so they
-    /// cannot forge these.
+    /// Reads the metadata from `skb->cb`. Use it only for a frame without a tunnel key: frames from the network
+    /// always have one, so they cannot forge this metadata.
     #[inline(always)]
     pub fn read(ctx: &TcContext) -> Option<Self> {
-        // SAFETY: reads words of the context.
+        // SAFETY: the context pointer is valid while the program runs.
         let get = |index: usize| unsafe { (&raw const (*ctx.skb.skb).cb[index]).read_volatile() };
         if get(0) != MAGIC {
             return None;
@@ -73,11 +72,11 @@ impl Decrypted {
     }
 }
 
-/// Hands the frame in a decrypted packet to the program of the VXLAN device. Nothing enters the
-/// host's stack here.
+/// Decapsulates a decrypted packet, and redirects the inner frame to the program of the VXLAN device. Nothing
+/// enters the host's stack here.
 ///
-/// On that detour the kernel reads the frame's protocol, and forgets that it was decrypted: a
-/// container would drop it for lack of an IPsec policy.
+/// The detour makes the kernel parse the frame's protocol again, and forget that the frame was decrypted.
+/// Otherwise the container would drop it for not matching any IPsec policy.
 #[inline(always)]
 pub fn ingress(ctx: &TcContext) -> i32 {
     let Some(config) = config() else {
@@ -89,7 +88,7 @@ pub fn ingress(ctx: &TcContext) -> i32 {
         return DROP;
     }
 
-    // SAFETY: plain helper call.
+    // SAFETY: the verifier checks the arguments of this BPF helper.
     unsafe { bpf_redirect(config.vxlan_ifindex, BPF_F_INGRESS as u64) as i32 }
 }
 
@@ -109,10 +108,10 @@ fn normalize(ctx: &TcContext) -> Option<()> {
         return None;
     }
 
-    // The packet still has the link header of the underlay, if that has one.
+    // The packet still starts with the underlay's link header. If the underlay has none, add room for one.
     match ctx.len().wrapping_sub(u16::from_be(ip_len).into()) as usize {
         ETH_LEN => {}
-        // SAFETY: plain helper call.
+        // SAFETY: the verifier checks the arguments of this BPF helper.
         0 if unsafe { bpf_skb_change_head(skb, ETH_LEN as u32, 0) } == 0 => {}
         _ => return None,
     }
@@ -121,12 +120,12 @@ fn normalize(ctx: &TcContext) -> Option<()> {
         ctx.pull_data(size_of::<Headers>() as u32).ok()?;
     }
 
-    // SAFETY: plain helper call.
+    // SAFETY: the verifier checks the arguments of this BPF helper.
     (ctx.len() >= MIN_LEN || unsafe { bpf_skb_change_tail(skb, MIN_LEN, 0) } == 0).then_some(())
 }
 
-/// Replaces the headers by a [`Decrypted`]. The UDP ports do not matter, as a tunnel carries
-/// nothing but VXLAN.
+/// Removes the outer headers, and saves their relevant fields as a [`Decrypted`]. The UDP ports aren't checked,
+/// because a tunnel carries nothing but VXLAN.
 #[inline(always)]
 fn decapsulate(ctx: &TcContext) -> Option<()> {
     let outer = start_mut::<Headers>(ctx)?;
@@ -151,12 +150,12 @@ fn decapsulate(ctx: &TcContext) -> Option<()> {
     Some(())
 }
 
-/// Sends a frame with a [`EspFrameTrailer`], which the daemon has written to the VXLAN device.
+/// Sends a frame with an [`EspFrameTrailer`], which the daemon has written to the VXLAN device.
 #[inline(never)]
 pub fn send_for_sleeve(ctx: &TcContext) -> i32 {
     let len = ctx.len().wrapping_sub(size_of::<EspFrameTrailer>() as u32);
     if let Ok(trailer) = ctx.load::<EspFrameTrailer>(len as usize)
-        // SAFETY: plain helper call.
+        // SAFETY: the verifier checks the arguments of this BPF helper.
         && unsafe { bpf_skb_change_tail(ctx.skb.skb, len, 0) } == 0
         && store(ctx, &trailer.macs)
         && encap::set_key(ctx, &trailer.hop, trailer.vni, TTL, false)

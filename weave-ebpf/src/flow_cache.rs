@@ -1,5 +1,5 @@
-//! Flow cache: the results of all look-ups for a pair of containers, so that most frames need no
-//! hash map.
+//! Flow cache, which stores the results of all lookups for a pair of containers, so that most frames need no
+//! hash map lookup.
 //!
 //! Each CPU has its own arrays, in which a hash of the headers selects one slot. A slot is valid
 //! only for the current value of `GENERATION`, which the daemon and `learn.rs` replace after each
@@ -27,7 +27,7 @@ pub const SLOTS: usize = 1 << SLOT_BITS;
 #[btf_map]
 pub static TX_CACHE: PerCpuArray<Slot<Shortcut>, SLOTS> = PerCpuArray::new();
 
-/// Containers for the frames that arrive in VXLAN.
+/// Destination containers of the frames that arrive in VXLAN.
 #[btf_map]
 pub static RX_CACHE: PerCpuArray<Slot<Delivery>, SLOTS> = PerCpuArray::new();
 
@@ -54,7 +54,7 @@ pub struct Slot<V> {
 /// Result of a look-up.
 pub enum Entry<V: 'static> {
     Hit(&'static mut V),
-    /// The slot belongs to the key from now on. The caller must overwrite its value.
+    /// The slot has been reassigned to the key, and the caller must overwrite its stale value.
     Miss(&'static mut V),
 }
 
@@ -80,7 +80,7 @@ pub fn addresses(ctx: &TcContext, ether_type: u16, at: usize) -> Option<[u64; 4]
 /// invalidates the result.
 #[inline(always)]
 pub fn entry<V>(cache: &PerCpuArray<Slot<V>, SLOTS>, key: Key) -> Option<Entry<V>> {
-    // SAFETY: an aligned integer of the map.
+    // SAFETY: the pointer refers to an aligned integer in the map.
     let generation = unsafe { GENERATION.get_ptr(0)?.read_volatile() };
 
     // Fibonacci hashing.
@@ -112,8 +112,8 @@ pub fn entry<V>(cache: &PerCpuArray<Slot<V>, SLOTS>, key: Key) -> Option<Entry<V
 #[inline(always)]
 pub fn invalidate() {
     if let Some(generation) = GENERATION.get_ptr_mut(0) {
-        // SAFETY: an aligned integer of the map. Unlike a counter, the time never makes
-        // simultaneous writers store an old value.
+        // SAFETY: the pointer refers to an aligned integer in the map. The new generation is the current time because
+        // concurrent increments of a counter could write an old value again.
         unsafe { generation.write_volatile(bpf_ktime_get_ns()) };
     }
 }

@@ -1,6 +1,7 @@
-//! Heartbeats of connections (wire.md 8.6). They validate a path, so they leave by the code that
-//! sends containers' frames, and count only after they have reached the receiver's VXLAN device,
-//! which is the longest path that a frame takes.
+//! Sends and receives the heartbeats that validate a path between hosts (wire.md 8.6).
+//!
+//! To be a realistic test, heartbeats leave through the same code as containers' frames. They count only once
+//! they have reached the receiver's VXLAN device, which is the longest route that a frame can take.
 
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
@@ -14,12 +15,12 @@ use crate::packet::{DROP, ETH_LEN, NEXT, OK, store_at, vni};
 /// Source address that a heartbeat may get on its way to the receiver's VXLAN device.
 pub const SOURCE: [u8; 6] = [2, 0, 0, 0, 0, 0];
 
-/// Sends a heartbeat that the daemon has written to the VXLAN device. No other sender gets there:
-/// ports and the bridge drop frames without a source address.
+/// Sends a heartbeat that the daemon has written to the VXLAN device. Containers cannot forge one, because ports
+/// and the bridge drop frames with a zero source address.
 ///
-/// The frame contains the next hop to test, because a path must be validated before it is in the
-/// map. Once it is in use ([`NextHop::USABLE`]), the map's entry is tested instead, unless that
-/// still has another tunnel.
+/// The frame itself contains the next hop to test, because a path must be validated before it is added to the map.
+/// Once the path is in use ([`NextHop::USABLE`]), the map's entry is tested instead, unless that entry still
+/// refers to another tunnel.
 #[inline(never)]
 pub fn send(ctx: &TcContext, eth: &EthHdr) -> i32 {
     let (Some(config), Ok(mut hop), Ok(kind)) = (
@@ -40,7 +41,7 @@ pub fn send(ctx: &TcContext, eth: &EthHdr) -> i32 {
         hop = *in_use;
     }
 
-    // No neighbour has this short ID, so the heartbeat does not count as traffic.
+    // Use a short ID that no neighbour has, so that the heartbeat isn't counted as traffic.
     hop.via = MAX_PEERS;
     if !store_at(
         ctx,

@@ -39,7 +39,7 @@ pub trait Frame {
 impl Frame for TcContext {
     #[inline(always)]
     fn log(&self, counter: usize) {
-        // SAFETY: a call within BPF, with the context of this program.
+        // SAFETY: the pointer passed is the context of the running program.
         unsafe { log_skb(self.skb.skb, counter as u32) };
     }
 }
@@ -47,12 +47,12 @@ impl Frame for TcContext {
 impl Frame for XdpContext {
     #[inline(always)]
     fn log(&self, counter: usize) {
-        // SAFETY: a call within BPF, with the context of this program.
+        // SAFETY: the pointer passed is the context of the running program.
         unsafe { log_xdp(self.ctx, counter as u32) };
     }
 }
 
-// Global functions, so that the verifier checks them once and not at each call.
+// These are global BPF functions, so that the verifier checks them once instead of at every call.
 
 /// # Safety
 /// `skb` is the context of the running program.
@@ -75,7 +75,7 @@ unsafe extern "C" fn log_skb(skb: *mut __sk_buff, counter: u32) -> i32 {
 #[inline(never)]
 unsafe extern "C" fn log_xdp(xdp: *mut xdp_md, counter: u32) -> i32 {
     let ctx = XdpContext::new(xdp);
-    // SAFETY: reads a field of the context.
+    // SAFETY: the context pointer is valid while the program runs.
     let ifindex = unsafe { (*xdp).ingress_ifindex };
     log(&ctx, ctx.data(), ctx.data_end(), ifindex, counter)
 }
@@ -140,7 +140,7 @@ fn may_log(counter: u32) -> bool {
         return false;
     };
 
-    // SAFETY: plain helper call; the entry belongs to this CPU.
+    // SAFETY: the helper has no preconditions, and only this CPU uses the entry.
     unsafe {
         let second = (bpf_ktime_get_ns() / 1_000_000_000) as u32;
         if (*messages).second != second {
@@ -155,12 +155,12 @@ fn may_log(counter: u32) -> bool {
 /// because the verifier would otherwise have to follow a loop for each byte.
 const REASON_LEN: usize = 120;
 
-/// Number of descriptions, with empty ones at the end: a power of two, so that a mask keeps an
-/// index within the table. The verifier does not always recognise a comparison as a bounds check.
+/// Size of the table of descriptions. It is padded to a power of two so that a mask can keep an index in bounds,
+/// because the verifier does not always recognise a comparison as a bounds check.
 const REASONS_LEN: usize = Counters::NAMES.len().next_power_of_two();
 
-/// Descriptions of the counters. Strings would be pointers, which constants of BPF programs cannot
-/// contain.
+/// Descriptions of the counters, as fixed-size byte arrays. `&str` would need pointers, which constants in BPF
+/// programs cannot contain.
 static REASONS: [[u8; REASON_LEN]; REASONS_LEN] = {
     let mut reasons = [[b' '; REASON_LEN]; REASONS_LEN];
     let mut i = 0;

@@ -104,7 +104,7 @@ pub fn weave_to_host(ctx: TcContext) -> i32 {
     leave(&ctx, policy::Exit::Host)
 }
 
-/// Egress of the other interfaces by which a translated packet can leave such a node.
+/// Egress of the other interfaces through which a translated packet can leave a Kubernetes node.
 #[classifier]
 pub fn weave_exit(ctx: TcContext) -> i32 {
     leave(&ctx, policy::Exit::Interface(0))
@@ -156,7 +156,8 @@ pub fn weave_count_in(ctx: TcContext) -> i32 {
     packet::NEXT
 }
 
-/// Counts a frame. While policies exist, their filter does that, with its verdict.
+/// Counts a frame, unless network policies exist. In that case the policy filter counts it, together with its
+/// verdict.
 #[inline(always)]
 fn count_unless_filtered(ctx: &TcContext, direction: Direction) {
     if !policy::is_enabled() {
@@ -170,13 +171,13 @@ pub fn weave_gate(ctx: TcContext) -> i32 {
     gateway::gate(&ctx)
 }
 
-/// Egress of that bridge.
+/// Egress of Docker's bridge for a named network.
 #[classifier]
 pub fn weave_from_gw(ctx: TcContext) -> i32 {
     gateway::from_host(&ctx)
 }
 
-/// Egress of the port that links the weave bridge to it.
+/// Egress of the port that links the weave bridge to Docker's bridge for a named network.
 #[classifier]
 pub fn weave_to_gw(ctx: TcContext) -> i32 {
     gateway::from_weave_bridge(&ctx)

@@ -1,5 +1,7 @@
-//! BPF maps, which the daemon fills (the programs learn the entries of `MACS`), and functions that
-//! read them.
+//! The BPF maps that the forwarding programs share, and helpers that access them.
+//!
+//! The daemon fills most maps from its forwarding tables. The programs themselves learn the entries of `MACS`, and
+//! write the counters and events that the daemon reads.
 
 use aya_ebpf::btf_maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, RingBuf};
 use aya_ebpf::macros::btf_map;
@@ -18,10 +20,10 @@ use weave_common::{
 use crate::packet::Size;
 use crate::substitute::Pair;
 
-/// Flag of maps that take memory only for the entries that they have.
+/// Map flag that allocates memory for entries on demand, instead of preallocating all of them.
 const ON_DEMAND: usize = aya_ebpf::bindings::BPF_F_NO_PREALLOC as usize;
 
-/// Size of the maps that follow `--max-containers`.
+/// Placeholder size for maps that the loader resizes according to `--max-containers`.
 const SET_BY_LOADER: usize = 1;
 
 /// Configuration of the programs.
@@ -49,7 +51,7 @@ pub static PEERS: HashMap<u32, NextHop, { MAX_PEERS as usize }> = HashMap::new()
 #[btf_map]
 pub static FLOODS: HashMap<u32, FloodHops, { MAX_PEERS as usize }> = HashMap::new();
 
-/// Multicast groups of ports and neighbours; the values are 1.
+/// Set of the multicast groups that have listeners behind each port and neighbour. The values are always 1.
 #[btf_map]
 pub static LISTENERS: HashMap<GroupListenerKey, u32, { MAX_LISTENERS as usize }, ON_DEMAND> =
     HashMap::new();
@@ -97,13 +99,13 @@ pub static GATEWAYS: HashMap<NetworkId, Gateway, { MAX_GATEWAYS as usize }, ON_D
 pub static ALLOWED: LpmTrie<allowed::AllowedKey, allowed::AllowedEntry, { MAX_PREFIXES as usize }> =
     LpmTrie::new();
 
-/// Latest address for which each host has lacked an entry in `ALLOWED`, by short ID.
+/// Most recent address that each host tried to use without an entry in `ALLOWED`, by short ID.
 #[btf_map]
 pub static UNALLOWED: HashMap<u32, RefusedFrame, { MAX_PEERS as usize }, ON_DEMAND> =
     HashMap::new();
 
-/// Owner of each IP address of the overlay, as far as it is known. The kernel removes those that
-/// were not used for longest.
+/// Owner of each known IP address of the overlay. When the map is full, the kernel evicts the least recently used
+/// entries.
 #[btf_map]
 pub static OWNERS: LruHashMap<Ipv6, AddressOwnerEntry, SET_BY_LOADER> = LruHashMap::new();
 
@@ -149,7 +151,7 @@ pub(crate) use count;
 /// Returns the source addresses allowed at a port; `None` if the port is not checked.
 #[inline(always)]
 pub fn source(ifindex: u32) -> Option<&'static PortSources> {
-    // SAFETY: as in `mac`.
+    // SAFETY: a map entry stays valid while the program runs; see `maps::mac`.
     unsafe { SOURCES.get(ifindex) }
 }
 
@@ -178,10 +180,10 @@ pub fn mac(address: [u8; 6]) -> Option<&'static MacEntry> {
     unsafe { MACS.get(MacKey::new(address)) }
 }
 
-/// Returns the next hop towards a peer, also one that cannot be used now.
+/// Returns the next hop towards a peer, even if it is currently unusable.
 #[inline(always)]
 pub fn peer(short_id: u32) -> Option<&'static NextHop> {
-    // SAFETY: as in `mac`.
+    // SAFETY: a map entry stays valid while the program runs; see `maps::mac`.
     unsafe { PEERS.get(short_id) }
 }
 
@@ -194,7 +196,7 @@ pub fn usable_next_hop(short_id: u32) -> Option<&'static NextHop> {
 /// Returns the neighbour with this address.
 #[inline(always)]
 pub fn sender(address: &Ipv6) -> Option<&'static VxlanSender> {
-    // SAFETY: as in `mac`.
+    // SAFETY: a map entry stays valid while the program runs; see `maps::mac`.
     unsafe { SENDERS.get(address) }
 }
 
@@ -202,7 +204,7 @@ pub fn sender(address: &Ipv6) -> Option<&'static VxlanSender> {
 #[inline(always)]
 pub fn count_received(from: u32, size: Size) {
     if let Some(traffic) = NEIGHBOURS.get_ptr_mut(from) {
-        // SAFETY: as in `count`.
+        // SAFETY: only this CPU uses the entry, and its programs don't interrupt each other.
         unsafe {
             (*traffic).packets_in += u64::from(size.packets);
             (*traffic).bytes_in += u64::from(size.bytes);
@@ -215,7 +217,7 @@ pub fn count_received(from: u32, size: Size) {
 #[inline(always)]
 pub fn count_sent(via: u32, size: Size) {
     if let Some(traffic) = NEIGHBOURS.get_ptr_mut(via) {
-        // SAFETY: as in `count`.
+        // SAFETY: only this CPU uses the entry, and its programs don't interrupt each other.
         unsafe {
             (*traffic).packets_out += u64::from(size.packets);
             (*traffic).bytes_out += u64::from(size.bytes);
@@ -223,7 +225,7 @@ pub fn count_sent(via: u32, size: Size) {
     }
 
     if let Some(flag) = TRAFFIC.get_ptr_mut(via) {
-        // SAFETY: an aligned integer of the map. If two CPUs find it zero, the daemon gets the
+        // SAFETY: the pointer refers to an aligned integer in the map. If two CPUs race, the daemon merely gets the
         // event twice.
         unsafe {
             if *flag == 0 && EVENTS.output(Heartbeat::traffic(via), 0).is_ok() {

@@ -1,4 +1,4 @@
-//! Multicast is kept from the ports and neighbours behind which nobody listens (wire.md 6.12).
+//! Withholds multicast frames from ports and neighbours that have no listener for the group (wire.md 6.12).
 
 use aya_ebpf::helpers::bpf_ktime_get_ns;
 use aya_ebpf::helpers::generated::bpf_skb_load_bytes;
@@ -21,7 +21,8 @@ pub fn egress(ctx: &TcContext) -> i32 {
 
     let group = GroupListenerKey::COMPLETE;
     let behind = GroupListenerKey::PORT | u64::from(ifindex(ctx));
-    // Only a multicast router needs an old-style report, and a router's port has no list of groups.
+    // Withhold old-style membership reports from containers, where they would suppress the container's own report.
+    // Multicast routers still get them, and are recognised by their port having no list of groups.
     let suppresses = || {
         is_old_report(ctx) == Some(true)
             && LISTENERS
@@ -35,8 +36,8 @@ pub fn egress(ctx: &TcContext) -> i32 {
     NEXT
 }
 
-/// Returns whether the frame is a report of IGMP 1 or 2 or of MLD 1. A new listener that hears one
-/// sends none itself (RFC 2236 section 3), so the daemon would not notice it.
+/// Returns whether the frame is an IGMPv1, IGMPv2 or MLDv1 report. A new listener that hears such a report
+/// suppresses its own (RFC 2236 section 3), so the daemon would not learn of that listener.
 #[inline(always)]
 fn is_old_report(ctx: &TcContext) -> Option<bool> {
     let byte = |at: usize| ctx.load::<u8>(ETH_LEN + at).ok();
@@ -49,8 +50,8 @@ fn is_old_report(ctx: &TcContext) -> Option<bool> {
     })
 }
 
-/// Returns whether the frame is for a group to which certainly nobody listens `behind` a port or
-/// neighbour, and counts that.
+/// Returns whether the frame is for a multicast group that is known to have no listener behind the port or
+/// neighbour `behind`. If so, counts the frame.
 ///
 /// This function is not inlined, to save stack space.
 #[inline(never)]
@@ -73,7 +74,7 @@ pub fn is_unwanted(ctx: &TcContext, behind: u64) -> bool {
             .get_ptr(GroupListenerKey { group, behind })
             .is_some()
     };
-    // SAFETY: plain helper call.
+    // SAFETY: the verifier checks the arguments of this BPF helper.
     let is_current = unsafe { bpf_ktime_get_ns() } < config.listeners_until_ns;
     let is_unwanted = is_current && is_listed(GroupListenerKey::COMPLETE) && !is_listed(group);
     if is_unwanted {

@@ -11,8 +11,8 @@
 //! | one in a network, one outside the allocation range | that network; nobody's if it is internal, unless the other address is confined to the link |
 //! | both outside the range, or none | the default network |
 //!
-//! A frame that claims the address of a gateway is nobody's too, unless it has the gateway's MAC
-//! address. No container and no peer can send from that (`learn.rs`).
+//! A frame with a gateway's IP address as its source also belongs to no network, unless it has the gateway's MAC
+//! address too. No container or peer can send from that MAC address (`learn.rs`).
 
 use core::mem::offset_of;
 
@@ -36,10 +36,9 @@ use crate::packet::{DROP, ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, is_group, st
 use crate::spoof::skip_tags;
 use crate::spoof_ipv6::{HOP_BY_HOP, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION};
 
-/// Stands for the network of an address that is outside the allocation range.
+/// Pseudo-network of addresses outside the allocation range.
 const OUTSIDE: NetworkId = NOBODY - 1;
-/// As [`OUTSIDE`], for an address that leads no further than the link: multicast, broadcast,
-/// link-local or unspecified.
+/// Pseudo-network of addresses that never leave the link: multicast, broadcast, link-local and unspecified.
 const ON_LINK: NetworkId = NOBODY - 2;
 
 /// Offset of the next header's type in an untagged IPv6 frame, in bytes.
@@ -55,14 +54,14 @@ struct Ends {
 /// Returns the network of the frame.
 #[inline(always)]
 pub fn of_frame(ctx: &TcContext) -> NetworkId {
-    // SAFETY: a call within BPF, with the context of this program.
+    // SAFETY: the pointer passed is the context of the running program.
     unsafe { frame_network(ctx.skb.skb, 0) }
 }
 
-/// Returns whether the frame is for the address of a gateway, or asks for its owner.
+/// Returns whether the frame is addressed to a gateway's IP address, or is an ARP or neighbour request for one.
 #[inline(always)]
 pub fn is_to_gateway(ctx: &TcContext) -> bool {
-    // SAFETY: a call within BPF, with the context of this program.
+    // SAFETY: the pointer passed is the context of the running program.
     is_gateway(unsafe { end_network(ctx.skb.skb, 1) })
 }
 
@@ -70,7 +69,7 @@ pub fn is_to_gateway(ctx: &TcContext) -> bool {
 /// and no gateway.
 #[inline(always)]
 pub fn is_from_container(ctx: &TcContext) -> bool {
-    // SAFETY: a call within BPF, with the context of this program.
+    // SAFETY: the pointer passed is the context of the running program.
     let source = unsafe { end_network(ctx.skb.skb, 0) };
 
     !matches!(source, OUTSIDE | ON_LINK) && !is_gateway(source)
@@ -95,7 +94,7 @@ pub fn is_gateway_word(mac: u64) -> bool {
     address_network(high, low) & !INTERNAL == u32::from_be_bytes(first_address)
 }
 
-/// Returns whether a result of [`address_network`] stands for a gateway.
+/// Returns whether a result of [`address_network`] denotes a gateway.
 #[inline(always)]
 fn is_gateway(network: NetworkId) -> bool {
     network < ON_LINK && network & GATEWAY != 0
@@ -104,12 +103,12 @@ fn is_gateway(network: NetworkId) -> bool {
 /// Returns whether `port` is on the network of the frame at byte `start`.
 #[inline(always)]
 pub fn admits(ctx: &TcContext, start: u32, port: u32) -> bool {
-    // SAFETY: calls within BPF, with the context of this program.
+    // SAFETY: the pointer passed is the context of the running program.
     unsafe { has_member(frame_network(ctx.skb.skb, start), port) != 0 }
 }
 
-/// Returns whether the container behind `port` may get the frame. A refusal is counted, but not as
-/// a drop: every flood causes some.
+/// Returns whether the container behind `port` may receive the frame. A refusal is counted separately from drops,
+/// because every flood causes some.
 #[inline(always)]
 pub fn may_receive(ctx: &TcContext, port: u32) -> bool {
     let is_admitted = admits(ctx, 0, port);
@@ -133,22 +132,23 @@ pub fn refuse(ctx: &TcContext, config: &Config, eth: &EthHdr) -> i32 {
         return DROP;
     }
 
-    // Kernels send such frames by themselves: router solicitations, for example.
+    // Don't count multicast as a fault, because kernels send such frames on their own, for example router
+    // solicitations.
     count!(network_filtered);
 
-    // MLD has no address of the network, but the daemon's socket at the bridge must see it. Without
-    // a destination, the frame gets no further than that socket.
+    // MLD reports use no address of the network, but the daemon's socket on the bridge must still see them. Redirect
+    // them there with a zero destination MAC address, so that they get no further than that socket.
     let is_report = eth.ether_type == ETH_P_IPV6 && ctx.load(IPV6_NEXT) == Ok(HOP_BY_HOP);
     if is_report && store(ctx, &[0u8; 6]) {
-        // SAFETY: plain helper call.
+        // SAFETY: the verifier checks the arguments of this BPF helper.
         return unsafe { bpf_redirect(config.bridge_ifindex, BPF_F_INGRESS.into()) as i32 };
     }
 
     DROP
 }
 
-// The functions without mangled names are global, so that the verifier checks them once and not at
-// each call.
+// The `no_mangle` functions below are global BPF functions, which the verifier checks once instead of at every
+// call.
 
 /// Returns 1 if the port is on the network.
 #[unsafe(no_mangle)]
@@ -209,7 +209,7 @@ fn without_flag(network: NetworkId) -> NetworkId {
     }
 }
 
-/// Returns `None` if the frame has no IP addresses.
+/// Returns the networks of the frame's source and destination, or `None` if it has no IP addresses.
 #[inline(always)]
 fn read_ends(ctx: &TcContext, start: usize) -> Option<Ends> {
     let ether_type = ctx.load(start + offset_of!(EthHdr, ether_type)).ok()?;
@@ -218,12 +218,13 @@ fn read_ends(ctx: &TcContext, start: usize) -> Option<Ends> {
     let [source, destination] = match protocol {
         ETH_P_IP => [offset_of!(Ipv4Hdr, src_addr), offset_of!(Ipv4Hdr, dst_addr)],
         ETH_P_ARP => [offset_of!(ArpHdr, spa), offset_of!(ArpHdr, tpa)],
-        // The target takes the place of the group, as the host solicits from its link-local
-        // address.
+        // For a multicast solicitation, use its target address as the destination. The host solicits from its
+        // link-local address, so the IP header alone wouldn't identify a network.
         ETH_P_IPV6 if at == ETH_LEN && is_group_solicitation(ctx) => {
             [offset_of!(Ipv6Hdr, src_addr), Ipv6Hdr::LEN + Icmpv6Hdr::LEN]
         }
-        // An advertisement speaks for its target, whatever its source is.
+        // An advertisement claims its target address regardless of its source, so treat a gateway's address in the
+        // target as the source.
         ETH_P_IPV6 if advertises_gateway(ctx, at) => {
             [Ipv6Hdr::LEN + Icmpv6Hdr::LEN, offset_of!(Ipv6Hdr, dst_addr)]
         }

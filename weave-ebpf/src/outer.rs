@@ -1,5 +1,7 @@
-//! Outer headers of VXLAN packets between hosts, which have IPv4 or IPv6. Each function that
-//! handles them is compiled for both, so that the IP version is tested only once for each packet.
+//! Outer headers of the VXLAN packets between hosts.
+//!
+//! `Outer` is the complete header stack, and `OuterIp` abstracts over its IPv4 or IPv6 header. Functions that handle
+//! the headers are compiled for both families, so that the IP version is tested only once per packet.
 
 use aya_ebpf::bindings::{
     BPF_F_ADJ_ROOM_DECAP_L3_IPV4, BPF_F_ADJ_ROOM_DECAP_L3_IPV6, BPF_F_ADJ_ROOM_ENCAP_L3_IPV4,
@@ -48,15 +50,14 @@ pub trait OuterIp: Copy + 'static {
     /// Flag of `adjust_room` that removes this header from a packet of the other family.
     const DECAP_OTHER: u64;
 
-    /// Returns the header of new packets to a next hop, which [`OuterIp::complete`] adapts to each
-    /// packet.
+    /// Returns a template header for packets to a next hop. [`OuterIp::complete`] fills in the per-packet fields.
     fn new(hop: &NextHop) -> Self;
-    /// Adapts a new header in the packet. `udp_len` is the length behind the header; `hash` is that
-    /// of the inner flow; `class` is the traffic class.
+    /// Fills in the per-packet fields of a template header. `udp_len` is the length of the IP payload, `hash` the hash
+    /// of the inner flow, and `class` the traffic class.
     fn complete(&mut self, udp_len: u16, hash: u32, class: u8);
     /// Returns the header with which a relay passes the packet on.
     fn relayed(&self, hop: &NextHop) -> Self;
-    /// Returns whether a whole UDP datagram follows directly.
+    /// Returns whether the header is directly followed by an unfragmented UDP datagram.
     fn is_udp(&self) -> bool;
     fn src(&self) -> Ipv6;
     fn dst(&self) -> Ipv6;
@@ -200,8 +201,8 @@ impl OuterIp for Ipv6Hdr {
     }
 }
 
-/// Returns whether a packet with this outer header may go directly to the next hop, past the host's
-/// stack and IPsec.
+/// Returns whether a packet with this outer header may be sent directly to the next hop, bypassing the host's stack
+/// and IPsec.
 #[inline(always)]
 pub fn can_relay_directly<I: OuterIp>(hop: &NextHop) -> bool {
     let family = if I::ETHER_TYPE == ETH_P_IPV6 {

@@ -31,7 +31,7 @@ pub const DONT_FRAGMENT: [u8; 2] = [0x40, 0];
 /// IEEE 802.1D bridge group address.
 pub const SPANNING_TREE: [u8; 6] = [0x01, 0x80, 0xc2, 0, 0, 0];
 
-/// Verdict: not a packet of the overlay. The next program decides, then the kernel.
+/// Verdict that leaves the decision to the next program, and finally to the kernel.
 pub const NEXT: i32 = TC_ACT_UNSPEC;
 /// Verdict: the packet passes, without further programs.
 pub const OK: i32 = TC_ACT_OK;
@@ -135,13 +135,12 @@ pub fn header_at<T>(data: usize, data_end: usize, offset: usize) -> Option<&'sta
     Some(unsafe { &*(start as *const T) })
 }
 
-/// Returns the start of the packet for writing, if it is within the linear part. This saves the
-/// calls of [`store`], but the kernel then makes every shared packet writable before it runs the
-/// program.
+/// Returns a mutable reference to the start of the packet, if `T` fits in its linear part. This is faster than
+/// calling [`store`], but using it makes the kernel unshare every cloned packet before it runs the program.
 #[inline(always)]
 pub fn start_mut<T>(ctx: &TcContext) -> Option<&'static mut T> {
     let data = ctx.data();
-    // SAFETY: as in `header_at`.
+    // SAFETY: the bounds were checked, and header types consist of integers; see `header_at`.
     (data + size_of::<T>() <= ctx.data_end()).then(|| unsafe { &mut *(data as *mut T) })
 }
 
@@ -160,8 +159,8 @@ pub fn eth(ctx: &TcContext) -> Option<EthHdr> {
     read(ctx, 0)
 }
 
-/// Reads an integer at any `offset` of headers in the packet with one instruction. `read_unaligned`
-/// needs three instructions for each byte.
+/// Reads an integer at any `offset` into packet headers with a single instruction. `read_unaligned` would need
+/// three instructions per byte.
 #[inline(always)]
 pub fn word<W: Pod, H>(headers: &H, offset: usize) -> W {
     // SAFETY: the verifier refuses the program if the access is out of bounds, or misaligned on a
@@ -178,7 +177,7 @@ pub fn word<W: Pod, H>(headers: &H, offset: usize) -> W {
 /// Writes an integer as [`word`] reads it.
 #[inline(always)]
 pub fn set_word<W: Pod, H>(headers: &mut H, offset: usize, value: W) {
-    // SAFETY: as in `word`.
+    // SAFETY: the verifier refuses the program if the access is out of bounds; see `word`.
     unsafe {
         core::ptr::from_mut(headers)
             .byte_add(offset)
@@ -190,7 +189,7 @@ pub fn set_word<W: Pod, H>(headers: &mut H, offset: usize, value: W) {
 /// Ethernet header as two integers that overlap: its first and its last eight bytes.
 pub type EthWords = [u64; 2];
 
-/// Reads the Ethernet header with which `headers` in the packet begin.
+/// Reads the Ethernet header at the start of `headers`, which must point into the packet.
 #[inline(always)]
 pub fn eth_words<H>(headers: &H) -> EthWords {
     [word(headers, 0), word(headers, ETH_LEN - 8)]
@@ -206,22 +205,21 @@ pub fn set_eth_words(eth: &mut EthHdr, [first, last]: EthWords) {
 /// Returns `skb->protocol`: an EtherType in network byte order.
 #[inline(always)]
 pub fn protocol(ctx: &TcContext) -> u16 {
-    // SAFETY: reads a field of the context.
+    // SAFETY: the context pointer is valid while the program runs.
     unsafe { (*ctx.skb.skb).protocol as u16 }
 }
 
 /// Returns the index of the interface at which the program runs.
 #[inline(always)]
 pub fn ifindex(ctx: &TcContext) -> u32 {
-    // SAFETY: reads a field of the context.
+    // SAFETY: the context pointer is valid while the program runs.
     unsafe { (*ctx.skb.skb).ifindex }
 }
 
-/// Returns the index of the interface at which the packet has arrived; 0 if this host has made or
-/// reassembled it.
+/// Returns the index of the interface at which the packet arrived, or 0 if this host created or reassembled it.
 #[inline(always)]
 pub fn ingress_ifindex(ctx: &TcContext) -> u32 {
-    // SAFETY: reads a field of the context.
+    // SAFETY: the context pointer is valid while the program runs.
     unsafe { (&raw const (*ctx.skb.skb).ingress_ifindex).read_volatile() }
 }
 
@@ -241,18 +239,18 @@ pub fn has_socket(ctx: &TcContext) -> bool {
 /// packet.
 #[inline(always)]
 pub fn has_vlan_tag(ctx: &TcContext) -> bool {
-    // SAFETY: reads a field of the context.
+    // SAFETY: the context pointer is valid while the program runs.
     unsafe { (*ctx.skb.skb).vlan_present != 0 }
 }
 
 #[inline(always)]
 pub fn tc_index(ctx: &TcContext) -> u32 {
-    // SAFETY: reads a field of the context.
+    // SAFETY: the context pointer is valid while the program runs.
     unsafe { (*ctx.skb.skb).tc_index }
 }
 
-/// Sets `skb->tc_index`, by which the egress programs recognise frames that need no further
-/// treatment. Copies of the frame inherit it.
+/// Sets `skb->tc_index`, which tells the egress programs that a frame needs no further processing. Copies of the
+/// frame inherit the value.
 #[inline(always)]
 pub fn set_tc_index(ctx: &TcContext, mark: u16) {
     // SAFETY: writes a field of the context that tc programs may write.
@@ -261,7 +259,7 @@ pub fn set_tc_index(ctx: &TcContext, mark: u16) {
 
 #[inline(always)]
 pub fn priority(ctx: &TcContext) -> u32 {
-    // SAFETY: reads a field of the context.
+    // SAFETY: the context pointer is valid while the program runs.
     unsafe { (*ctx.skb.skb).priority }
 }
 
@@ -274,7 +272,7 @@ pub fn set_priority(ctx: &TcContext, priority: u32) {
 /// Returns `skb->mark`.
 #[inline(always)]
 pub fn mark(ctx: &TcContext) -> u32 {
-    // SAFETY: reads a field of the context.
+    // SAFETY: the context pointer is valid while the program runs.
     unsafe { (*ctx.skb.skb).mark }
 }
 
@@ -292,7 +290,7 @@ impl Size {
     /// the kernel then forgets the number of segments.
     #[inline(always)]
     pub fn inner(ctx: &TcContext) -> Self {
-        // SAFETY: reads a field of the context.
+        // SAFETY: the context pointer is valid while the program runs.
         let segments = unsafe { (*ctx.skb.skb).gso_segs };
         Self {
             packets: if segments == 0 { 1 } else { segments },
@@ -340,8 +338,8 @@ pub fn redirect_peer(ctx: &TcContext, ifindex: u32) -> i32 {
         return DROP;
     }
 
-    // SAFETY: plain helper calls. The container's stack would drop a frame for a MAC address other
-    // than that of the veth, unless its type is PACKET_HOST (0).
+    // SAFETY: the helpers need only a valid context. The type is set to PACKET_HOST (0) because the container's
+    // stack would otherwise drop a frame whose destination isn't the veth's MAC address.
     unsafe {
         if (*ctx.skb.skb).pkt_type != 0 {
             bpf_skb_change_type(ctx.skb.skb, 0);
@@ -353,6 +351,6 @@ pub fn redirect_peer(ctx: &TcContext, ifindex: u32) -> i32 {
 /// Sends the frame out of an interface.
 #[inline(always)]
 pub fn redirect(ifindex: u32) -> i32 {
-    // SAFETY: plain helper call.
+    // SAFETY: the verifier checks the arguments of this BPF helper.
     unsafe { bpf_redirect(ifindex, 0) as i32 }
 }

@@ -12,6 +12,8 @@ use crate::{
     allowed, answer, gateway, host_nat, learn, networks, policy, resolve, spoof, substitute,
 };
 
+/// Handles a frame that a container sends, and returns its verdict. `cleared` lists the ports that the caller has
+/// already found to be on the frame's network.
 #[inline(always)]
 pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
     substitute::apply(ctx);
@@ -37,8 +39,8 @@ pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
         return networks::refuse(ctx, config, &eth);
     }
 
-    // Without a VXLAN device, the bridge forwards the frame, to Open vSwitch or sleeve. The filters
-    // of network policy and of bandwidth limits come next.
+    // Without a VXLAN device, leave the frame to the bridge, which forwards it to Open vSwitch or sleeve. Return `NEXT`
+    // so that the filters for network policy and bandwidth limits still run.
     if config.vxlan_ifindex == 0 {
         return NEXT;
     }
@@ -85,7 +87,7 @@ pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
     }
 
     match to {
-        // For a frame to its own port the bridge's hairpin mode decides.
+        // A frame addressed to its own port is left to the bridge, whose hairpin mode decides.
         Some(to) if to.skips_bridge() && to.ifindex != port => {
             let receiver = to.ifindex;
             if cleared.receiver != receiver && !networks::may_receive(ctx, receiver) {

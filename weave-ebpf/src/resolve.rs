@@ -2,11 +2,10 @@
 //! MAC address owns each IP address, and decides whether a request is answered on this host, sent
 //! to the owner alone, or flooded.
 //!
-//! A request for the owner of an address would be flooded to all hosts. If the owner is known, this
-//! host answers (`answer.rs`). The asking kernel does not trust the answer for long: while it sends
-//! packets to the owner, it soon asks the owner itself. If the address has moved, and this host has
-//! missed that, the next request goes to the owner alone; nobody answers it, and the one after it,
-//! a second later, is flooded.
+//! Normally a request would be flooded to all hosts. If the owner is known, this host answers instead (`answer.rs`).
+//! The requester's kernel trusts that answer only briefly, and soon verifies it with the owner. If the address has
+//! moved without this host noticing, the next request goes only to the old owner and gets no answer. The retry a
+//! second later is then flooded.
 //!
 //! Probes for duplicate address detection (RFC 5227, RFC 4862) and announcements are always
 //! flooded.
@@ -33,7 +32,7 @@ const NONE: Ipv6 = [0; 2];
 /// around the frame.
 #[inline(always)]
 pub fn is_message(ctx: &TcContext, eth: &EthHdr, outer: usize) -> bool {
-    /// Next header and hop limit. Packets that a router has forwarded have a lower limit.
+    /// Next header and hop limit of neighbour discovery. A packet that has crossed a router has a lower hop limit.
     const DISCOVERY: [u8; 2] = [IpProto::Ipv6Icmp as u8, 255];
     if eth.ether_type != ETH_P_IPV6 {
         return eth.ether_type == ETH_P_ARP;
@@ -43,7 +42,7 @@ pub fn is_message(ctx: &TcContext, eth: &EthHdr, outer: usize) -> bool {
     read(ctx, start) == Some(DISCOVERY)
 }
 
-/// Contents of a message.
+/// Relevant contents of an ARP or neighbour discovery message.
 struct Message {
     /// Address that belongs to the sender, or [`NONE`].
     sender: Ipv6,
@@ -55,7 +54,7 @@ impl Message {
     /// Reads the message in a frame for which [`is_message`] is true.
     #[inline(always)]
     fn read(ctx: &TcContext, eth: &EthHdr) -> Option<Self> {
-        // The same IP address may have a different owner in each VLAN.
+        // Ignore tagged frames, because the same IP address may have a different owner in each VLAN.
         if has_vlan_tag(ctx) {
             return None;
         }
@@ -71,8 +70,8 @@ impl Message {
     fn arp(ctx: &TcContext) -> Option<Self> {
         const REQUEST: [u8; 2] = [0, 1];
         let arp: ArpHdr = ctx.load(ETH_LEN).ok()?;
-        // A sender without an address asks whether the address is in use; one that asks for its own
-        // announces it.
+        // Probes (without a sender address) and announcements (for the sender's own address) must reach everybody, so they
+        // don't count as requests.
         let is_request = arp.oper == REQUEST && arp.spa != [0; 4] && arp.spa != arp.tpa;
 
         Some(Self {
@@ -108,8 +107,8 @@ impl Message {
         }
     }
 
-    /// Learns that the sender's address belongs to the interface `mac`, which need not be asked
-    /// again. A message cannot speak for an address of another network.
+    /// Records that the sender's IP address belongs to `mac`, and that this owner has just been heard from. An address
+    /// outside the frame's network is ignored.
     #[inline(always)]
     fn learn(&self, ctx: &TcContext, mac: [u8; 6]) {
         if self.sender == NONE || !networks::includes(ctx, self.sender) {
@@ -117,8 +116,8 @@ impl Message {
         }
 
         if let Some(owner) = OWNERS.get_ptr_mut(self.sender) {
-            // SAFETY: an element of a hash map stays valid while the program runs. If two CPUs
-            // write at once, one of two true messages counts.
+            // SAFETY: an element of a hash map stays valid while the program runs. If two CPUs write at once, either result is
+            // correct, since both come from real messages.
             unsafe {
                 if (*owner).mac == mac {
                     (*owner).asked_ns = 0;
@@ -146,10 +145,11 @@ pub fn learn_owner(ctx: &TcContext, eth: &EthHdr) {
     }
 }
 
-/// Learns the owner of an address from a message that begins on this host. If it asks for an
-/// address whose owner is known, the owner's MAC address becomes the destination, in the frame and
-/// in `eth`. Returns true if this host should answer for the owner. That requires `may_answer`, and
-/// happens only once after each message from the owner; the next request goes to the owner itself.
+/// Handles an ARP or neighbour discovery message sent on this host, and learns its sender's address.
+///
+/// If it requests an address with a known owner, the owner's MAC address becomes the destination, both in the frame
+/// and in `eth`. Returns true if this host should answer on the owner's behalf. That requires `may_answer`, and happens
+/// only once after each message from the owner; the next request goes to the owner itself.
 #[inline(never)]
 pub fn handle_local_message(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool) -> bool {
     let Some(message) = Message::read(ctx, eth) else {
@@ -165,13 +165,13 @@ pub fn handle_local_message(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool)
         return false;
     };
 
-    // SAFETY: as in `Message::learn`.
+    // SAFETY: an element of a hash map stays valid while the program runs.
     let AddressOwnerEntry {
         asked_ns,
         mac,
         is_used,
     } = unsafe { *owner };
-    // SAFETY: plain helper call.
+    // SAFETY: the verifier checks the arguments of this BPF helper.
     let now = unsafe { bpf_ktime_get_ns() };
     let is_silent = asked_ns != 0 && now - asked_ns < AddressOwnerEntry::RETRY_WINDOW_NS;
     if is_silent || mac == eth.src_addr || !is_reachable(mac) || !store(ctx, &mac) {
@@ -180,12 +180,12 @@ pub fn handle_local_message(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool)
 
     eth.dst_addr = mac;
     if may_answer && is_used == 0 {
-        // SAFETY: as in `Message::learn`.
+        // SAFETY: an element of a hash map stays valid while the program runs.
         unsafe { (*owner).is_used = 1 };
         return true;
     }
 
-    // SAFETY: as in `Message::learn`.
+    // SAFETY: an element of a hash map stays valid while the program runs.
     unsafe { (*owner).asked_ns = now };
     if eth.ether_type == ETH_P_ARP {
         count!(arp_to_owner);

@@ -1,7 +1,7 @@
 //! Shortcut for the most common frames of containers: IP packets to a known container on another
 //! host, in plain VXLAN.
 //!
-//! The shortcut has the same result as `port.rs`, to which it leaves all other frames unchanged.
+//! The shortcut gives the same result as `port.rs`. It leaves all other frames unchanged, for that module to handle.
 
 use core::mem::offset_of;
 
@@ -46,13 +46,13 @@ impl Cleared {
 /// Cached results for the frames with one [`Key`].
 #[repr(C)]
 pub struct Shortcut {
-    /// Its MTU is 0 if the frames need more than encapsulation.
+    /// Tunnel to send the frames through. An MTU of 0 means that they need the full processing in `port.rs`.
     tunnel: Tunnel,
     cleared: Cleared,
 }
 
-/// Sends a frame to another host, and returns the verdict; `None` if there is no shortcut for the
-/// frame. `cleared` may then spare the caller some look-ups.
+/// Sends a frame to another host and returns the verdict, or `None` if there is no shortcut for the frame. In that case
+/// it may fill in `cleared`, which saves the caller some lookups.
 #[inline(always)]
 pub fn send(ctx: &TcContext, cleared: &mut Cleared) -> Option<i32> {
     const TCP: u8 = IpProto::Tcp as u8;
@@ -105,7 +105,7 @@ pub fn send(ctx: &TcContext, cleared: &mut Cleared) -> Option<i32> {
     Some(tunnel.send(ctx)).filter(|verdict| *verdict != NEXT)
 }
 
-/// Sets `cleared` to those ports at the ends of the frame that are on its network.
+/// Fills in `cleared` with the frame's source and destination ports, if they are on the frame's network.
 #[inline(never)]
 fn check_networks(ctx: &TcContext, cleared: &mut Cleared) {
     let checked = |port| {
@@ -120,8 +120,7 @@ fn check_networks(ctx: &TcContext, cleared: &mut Cleared) {
     cleared.receiver = checked(to.map_or(0, |to| to.ifindex));
 }
 
-/// Sets `tunnel` to that of the frame; `None` if frames with this [`Key`] need more than
-/// encapsulation.
+/// Fills in the tunnel for the frame. Returns `None` if frames with this [`Key`] need more than plain encapsulation.
 #[inline(never)]
 fn find_tunnel(ctx: &TcContext, tunnel: &mut Tunnel) -> Option<()> {
     let start = header_at::<Start>(ctx.data(), ctx.data_end(), 0)?;

@@ -1,9 +1,9 @@
 //! Programs at the TAP device of sleeve, the userspace overlay (wire.md 6): hand frames for other
 //! peers to the daemon, and deliver the frames that the daemon has received.
 //!
-//! A program that sends a frame by sleeve stores the peers in `skb->priority`, as in a VNI, and
-//! marks the frame in `skb->tc_index`. At the TAP they become the prefix that userspace reads.
-//! Frames that userspace writes have the short ID of their source peer in an 802.1Q tag.
+//! To send a frame by sleeve, a program stores the source and destination peers in `skb->priority`, encoded like a
+//! VNI, and marks the frame in `skb->tc_index`. At the TAP device these become a prefix that userspace reads. In the
+//! other direction, userspace puts the short ID of the source peer into an 802.1Q tag.
 
 use aya_ebpf::helpers::generated::{bpf_skb_change_head, bpf_skb_vlan_pop};
 use aya_ebpf::programs::TcContext;
@@ -40,7 +40,7 @@ pub fn copy(ctx: &TcContext, neighbour: Option<u32>, origin: u32) -> bool {
     let Some(config) = config().filter(|config| config.sleeve_ifindex != 0) else {
         return false;
     };
-    // This host's own short ID as the destination stands for all neighbours.
+    // This host's own short ID as the destination means "all neighbours".
     set_priority(ctx, vni(neighbour.unwrap_or(config.short_id), origin));
     ctx.clone_redirect(config.sleeve_ifindex, 0).is_ok()
 }
@@ -59,8 +59,8 @@ pub fn egress(ctx: &TcContext) -> i32 {
     add_prefix(ctx, dst, src)
 }
 
-/// Puts the prefix in front of the frame. The kernel keeps the offsets of checksums and segments
-/// relative to the buffer, so they stay right.
+/// Prepends the `SleevePrefix` to the frame. Checksum and segmentation offsets stay valid, because the kernel stores
+/// them relative to the buffer.
 #[inline(always)]
 fn add_prefix(ctx: &TcContext, dst: u32, src: u32) -> i32 {
     let prefix = SleevePrefix {
@@ -74,7 +74,7 @@ fn add_prefix(ctx: &TcContext, dst: u32, src: u32) -> i32 {
         src: src as u16,
     };
 
-    // SAFETY: plain helper call.
+    // SAFETY: the verifier checks the arguments of this BPF helper.
     let error = unsafe { bpf_skb_change_head(ctx.skb.skb, size_of::<SleevePrefix>() as u32, 0) };
     if error != 0 || !store(ctx, &prefix) {
         count!(ctx, drop_error);
@@ -93,14 +93,14 @@ pub fn ingress(ctx: &TcContext) -> i32 {
         return OK;
     }
 
-    // SAFETY: reads a field of the context.
+    // SAFETY: the context pointer is valid while the program runs.
     let tag = unsafe { (*ctx.skb.skb).vlan_tci };
     let src = tag & 0xfff;
     let leaf = tag & u32::from(LEAF_TAG) != 0;
     let is_relayed = tag & u32::from(RELAYED_TAG) != 0;
 
-    // SAFETY: plain helper call. If the frame has a tag of its own, the kernel now moves that one
-    // to the context.
+    // SAFETY: the helper needs only a valid context. If the frame has a VLAN tag of its own, the kernel now moves that
+    // tag into the context.
     if unsafe { bpf_skb_vlan_pop(ctx.skb.skb) } != 0 {
         count!(ctx, drop_error);
         return DROP;

@@ -1,5 +1,4 @@
-//! Source addresses of containers: a container may send only from its own Ethernet, IPv4 and IPv6
-//! addresses.
+//! Source validation: a container may send only from its own Ethernet, IPv4 and IPv6 addresses.
 //!
 //! Only ports with an entry in `SOURCES` are checked. The receiver's kernel removes VLAN tags until
 //! it finds another protocol, so the packet behind the tags is checked. IP in 802.2 SNAP, MPLS or
@@ -19,13 +18,12 @@ use crate::maps::{REFUSED, count};
 use crate::packet::{ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, ifindex, protocol, read};
 use crate::spoof_ipv6;
 
-/// Number of VLAN tags that are skipped. The outermost one is not among them: the kernel keeps it
-/// in the context.
+/// Maximum number of VLAN tags to skip. This excludes the outermost tag, which the kernel moves into the context.
 const MAX_TAGS: usize = 2;
 
-/// Returns whether the kernel will treat the frame as the protocol that its header names. Unlike
-/// veth, netkit keeps the protocol that the sender's packet socket has claimed, by which an IP
-/// packet could pass all checks as something else. A refusal is counted.
+/// Returns whether the kernel's idea of the frame's protocol matches its Ethernet header, and counts a refusal. Unlike
+/// veth, netkit keeps the protocol that the sender's packet socket has claimed, so an IP packet could otherwise evade
+/// all checks by posing as something else.
 #[inline(always)]
 pub fn has_consistent_protocol(ctx: &TcContext, eth: &EthHdr) -> bool {
     // Smaller values in the header are lengths (IEEE 802.3), for which the kernel has small
@@ -60,7 +58,7 @@ pub fn is_genuine(ctx: &TcContext, eth: &EthHdr, source: &PortSources) -> bool {
                 count!(ctx, drop_spoofed_mac);
                 return false;
             }
-            // A probe whether an address is in use has no sender address yet (RFC 5227).
+            // Allow address conflict probes, which have no sender address yet (RFC 5227).
             Ok(arp) if arp.spa == [0; 4] => return true,
             Ok(arp) => Some(arp.spa),
             Err(_) => None,
@@ -145,13 +143,13 @@ pub fn record_refusal(ctx: &TcContext, eth: &EthHdr) {
     };
 
     let refusal = RefusedFrame {
-        // SAFETY: plain helper call.
+        // SAFETY: the verifier checks the arguments of this BPF helper.
         time_ns: unsafe { bpf_ktime_get_ns() },
         ip: ip.unwrap_or([0; 2]),
         mac: eth.src_addr,
         zero: 0,
     };
 
-    // The map has room for all ports that are checked.
+    // The insertion shouldn't fail, because the map has room for every port that is checked.
     let _ = REFUSED.insert(ifindex(ctx), refusal, 0);
 }

@@ -1,8 +1,8 @@
-//! Substitutes for the MAC addresses that users choose.
+//! Replaces user-chosen MAC addresses with random substitutes.
 //!
-//! All networks share the bridge and the tables of MAC addresses, so two containers with the same
-//! address would take each other's frames. A chosen address therefore ends at the container's port,
-//! and everything else sees a random one.
+//! All networks share the bridge and the MAC tables, so two containers with the same address would receive each other's
+//! frames. A chosen address is therefore translated at the container's port, and everything beyond that sees only the
+//! substitute.
 
 use core::mem::offset_of;
 
@@ -19,7 +19,7 @@ use crate::maps::SUBSTITUTES;
 use crate::packet::{ETH_LEN, ETH_P_ARP, ETH_P_IPV6, ifindex, protocol, store_at};
 use crate::spoof_ipv6::{NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, ROUTER_SOLICITATION};
 
-/// MAC address, in the words of a checksum.
+/// MAC address as 16-bit words, the unit in which checksums are updated.
 type Words = [u16; 3];
 
 /// Value of `SUBSTITUTES`.
@@ -35,13 +35,13 @@ const ICMP: usize = ETH_LEN + Ipv6Hdr::LEN;
 /// Replaces the chosen address in a frame that a container sends.
 #[inline(always)]
 pub fn apply(ctx: &TcContext) {
-    // SAFETY: a call within BPF, with the context of this program. The verifier demands a result,
-    // which must stay in use.
+    // SAFETY: `ctx` is the context of the running program. `black_box` keeps the compiler from removing the return value,
+    // which the verifier requires.
     core::hint::black_box(unsafe { substitute_source(ctx.skb.skb) });
 }
 
-/// Restores the chosen address in a frame for a container. Frames that skip the port don't need
-/// that: they are marked as addressed to the container.
+/// Restores the chosen address in a frame for a container. Frames that are redirected past the port don't need this,
+/// because they are marked as addressed to the container.
 #[inline(always)]
 pub fn revert(ctx: &TcContext) {
     if let Some(Pair { chosen, substitute }) = addresses(ctx) {
@@ -77,7 +77,7 @@ unsafe extern "C" fn substitute_source(skb: *mut __sk_buff) -> u32 {
         && replace(ctx, at, chosen, substitute)
     {
         for (old, new) in chosen.iter().zip(substitute) {
-            // The receiver discards the message if this fails.
+            // Ignore a failure. The checksum is then wrong, and the receiver discards the message.
             let _ = ctx.l4_csum_replace(
                 ICMP + offset_of!(Icmpv6Hdr, check),
                 (*old).into(),

@@ -1,5 +1,7 @@
-//! Packets longer than the path carries: the sender gets an ICMP error
-//! (wire.md 6.10; RFC 792 "fragmentation needed", RFC 4443 "packet too big").
+//! Handles packets that exceed the path MTU (wire.md 6.10).
+//!
+//! `check` compares a frame with the MTU. If it must not be fragmented, `refuse` rewrites it in place into an ICMP error
+//! for its sender: "fragmentation needed" (RFC 792) or "packet too big" (RFC 4443).
 
 use core::mem::{MaybeUninit, offset_of};
 
@@ -42,7 +44,7 @@ pub fn is_for_userspace(ctx: &TcContext, eth: &EthHdr, outer: usize, hop: &NextH
 /// GSO packet.
 #[inline(always)]
 pub fn packet_len(ctx: &TcContext, ether_type: u16, outer: usize) -> u32 {
-    // SAFETY: reads a field of the context.
+    // SAFETY: the context pointer is valid while the program runs.
     let gso_size = unsafe { (*ctx.skb.skb).gso_size };
     if gso_size == 0 {
         ctx.len() - (outer + ETH_LEN) as u32
@@ -107,7 +109,7 @@ pub fn refuse(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> i32 {
     let sent = if eth.ether_type == ETH_P_IP {
         ipv4(ctx, eth, mtu)
     } else {
-        // Senders ignore a smaller MTU.
+        // Report at least IPv6's minimum MTU, because senders ignore a smaller value.
         ipv6(ctx, eth, mtu.max(IPV6_MIN_MTU))
     };
     if !sent {
@@ -127,10 +129,9 @@ struct IcmpError<P, C> {
     icmp: C,
 }
 
-/// Length of the quotation of the offending packet in the ICMP error, in bytes. RFC 792 asks for
-/// less. But a packet whose checksum is not computed yet cannot be cut before the checksum's field
-/// (behind up to 60 bytes of IPv4 header and 18 of TCP). RFC 4443 section 2.4 (c) asks for as much
-/// as fits 1280 bytes; this suffices to find the socket.
+/// Number of bytes of the offending packet that the ICMP error quotes. RFC 792 requires fewer, but the kernel cannot
+/// truncate a packet with a pending checksum before its checksum field, which can follow 60 bytes of IPv4 header and 18
+/// of TCP. RFC 4443 section 2.4 (c) asks for more, but this is enough for the sender to find its socket.
 const QUOTED_LEN: usize = 96;
 
 /// Quotation of the offending packet, which begins with the IP header `P`.
@@ -162,14 +163,14 @@ fn quote<'a, T: Copy>(ctx: &TcContext, place: &'a mut MaybeUninit<T>) -> Option<
 /// Cuts the packet after the quotation, and makes room for `added` bytes of new headers.
 #[inline(always)]
 fn resize(ctx: &TcContext, added: usize) -> bool {
-    // SAFETY: plain helper call.
+    // SAFETY: the verifier checks the arguments of this BPF helper.
     let error = unsafe { bpf_skb_change_tail(ctx.skb.skb, (ETH_LEN + QUOTED_LEN) as u32, 0) };
     let mode = bpf_adj_room_mode::BPF_ADJ_ROOM_MAC;
     error == 0 && ctx.adjust_room(added as i32, mode, 0).is_ok()
 }
 
-// `ipv4` and `ipv6` are functions of their own for the sake of the stack: a program and the
-// functions it calls share 512 bytes.
+// `ipv4` and `ipv6` are separate, non-inlined functions to save stack space: a program and the functions it calls share
+// 512 bytes.
 
 #[inline(never)]
 fn ipv4(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> bool {

@@ -1,5 +1,4 @@
-//! Frames to other peers, from containers' ports and from the bridge: the choice between VXLAN and
-//! sleeve.
+//! Sends frames from containers' ports and from the bridge to other peers, choosing between VXLAN and sleeve.
 
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
@@ -26,7 +25,7 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
     }
 
     host_nat::observe(ctx, priority(ctx));
-    // By this priority the firewall tells weave's VXLAN packets from those that a user has forged.
+    // The firewall uses this priority to tell weave's VXLAN packets from ones that a local user has forged.
     set_priority(ctx, VXLAN_PRIORITY);
 
     let (Some(config), Some(mut eth)) = (config(), eth(ctx)) else {
@@ -37,7 +36,7 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
     }
 
     learn::local(config, eth.src_addr, 0);
-    // Requests of this host itself: those of containers have already been handled by `port`.
+    // Handle this host's own ARP and neighbour requests. Those of containers were already handled in `port`.
     if resolve::is_message(ctx, &eth, 0) {
         resolve::handle_local_message(ctx, &mut eth, false);
     }
@@ -60,8 +59,8 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
             None => {}
         }
     } else if ifindex(ctx) != config.vxlan_ifindex {
-        // The bridge gives the host's own broadcasts to every port, also to those that must not
-        // flood.
+        // The bridge sends the host's own broadcasts to every port. Flood only the copy at the VXLAN device, and drop the
+        // others.
         return DROP;
     }
 
@@ -79,9 +78,9 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
     DROP
 }
 
-/// Leaves a container's frame to the bridge with `verdict`, which is `NEXT` if the filter of a
-/// bandwidth limit has to queue it first. The length is checked here, because the sender cannot be
-/// answered later. `peer` may be [`allowed::ALL`].
+/// Leaves a container's frame to the bridge by returning `verdict`, which is `NEXT` if a bandwidth limit has to queue
+/// the frame first. The MTU is checked here, because an ICMP error cannot be returned to the sender later. `peer` may be
+/// [`allowed::ALL`].
 #[inline(always)]
 pub fn pass_to_bridge(ctx: &TcContext, eth: &EthHdr, peer: u32, verdict: i32) -> i32 {
     if peer != allowed::ALL
@@ -126,7 +125,8 @@ pub fn send_to_peer(
     };
 
     let by_sleeve = hop.flags & NextHop::SLEEVE != 0;
-    // VXLAN would lose a VLAN tag that is not in the packet.
+    // Leave a tagged frame to the bridge. Its VLAN tag is in the context and not in the packet, so direct encapsulation
+    // would lose it.
     if from_port && has_vlan_tag(ctx) && !by_sleeve {
         count!(to_bridge);
         return OK;

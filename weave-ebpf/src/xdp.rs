@@ -1,6 +1,6 @@
 //! XDP: early decisions about VXLAN packets, before the kernel allocates a buffer for them. Packets
 //! from unknown senders are dropped. Packets for other peers are relayed if the daemon has set
-//! `Config::XDP_RELAY`, which it does where they reach XDP complete and one by one.
+//! `Config::XDP_RELAY`. It sets that only where packets reach XDP complete and not merged with others.
 
 use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS, XDP_TX};
 use aya_ebpf::helpers::generated::bpf_redirect;
@@ -52,7 +52,7 @@ fn handle_packet<I: OuterIp>(ctx: &XdpContext) -> u32 {
     let Some(hop) = peer(dst) else {
         return XDP_PASS;
     };
-    // SAFETY: reads a field of the context.
+    // SAFETY: the context pointer is valid while the program runs.
     let arrived_at = unsafe { (*ctx.ctx).ingress_ifindex };
     let wanted = NextHop::USABLE | NextHop::HAS_MACS;
     if hop.flags & wanted != wanted
@@ -89,6 +89,6 @@ fn handle_packet<I: OuterIp>(ctx: &XdpContext) -> u32 {
     if hop.ifindex == arrived_at {
         return XDP_TX;
     }
-    // SAFETY: plain helper call.
+    // SAFETY: the verifier checks the arguments of this BPF helper.
     unsafe { bpf_redirect(hop.ifindex, 0) as u32 }
 }

@@ -1,5 +1,9 @@
-//! The container in which Weave Net's script runs its daemon, and the options that it has (cli.md
-//! 4.20). No I/O.
+//! Reads the options of the Docker container in which Weave Net's script runs its daemon (cli.md
+//! 4.20).
+//!
+//! `WeaveNetContainer` is Docker's description of that container. It is translated into
+//! `MigratedSettings`, with which `weave migrate` launches weave on the host. This module does no
+//! I/O.
 
 use std::path::{Path, PathBuf};
 
@@ -40,7 +44,7 @@ struct Mount {
     destination: PathBuf,
 }
 
-/// Settings of the container, in the terms of the host.
+/// Settings of the container, with its file paths translated to paths on the host.
 #[derive(Default)]
 pub struct MigratedSettings {
     /// Arguments for `weave launch`, which end with the peers.
@@ -149,7 +153,7 @@ impl WeaveNetContainer {
 
     /// Returns the host's path of a file in the container.
     fn on_host(&self, path: &str) -> Result<String, UnsuitableContainer> {
-        // Docker gives the container a copy of the host's resolv.conf.
+        // Keep this path as it is, because the container's resolv.conf is a copy of the host's.
         if matches!(path, "" | "/etc/resolv.conf") {
             return Ok(path.to_owned());
         }
@@ -183,15 +187,18 @@ mod tests {
         container
             .args
             .insert(0, "--tlskey=/home/weave/tls/key.pem".to_owned());
+
         assert!(matches!(
             container.settings(),
             Err(UnsuitableContainer::NotMounted(_))
         ));
+
         container.mounts.push(Mount {
             source: "/root/proxy.key".into(),
             destination: "/home/weave/tls/key.pem".into(),
         });
         let settings = container.settings().unwrap();
+
         for expected in ["--tlskey=/root/proxy.key", "--resolv-conf=/etc/resolv.conf"] {
             assert!(
                 settings.args.contains(&expected.to_owned()),

@@ -126,13 +126,14 @@ pub fn with_other_flags(command: Command) -> Command {
         .args_override_self(true)
 }
 
-/// Parses `--datapath`, for which Weave Net 2 takes the name of a device. [`find`] discards such a
-/// value.
+/// Parses `--datapath`. In Weave Net 2 this flag named a device, so unknown values are accepted
+/// here, and [`find`] later discards them with a warning.
 fn datapath_or_device(text: &str) -> Result<DatapathChoice, Infallible> {
     Ok(DatapathChoice::from_str(text, false).unwrap_or(DatapathChoice::Auto))
 }
 
-/// Finds the flags among the parsed arguments, and removes values without effect from `layer`.
+/// Collects warnings and refusals for the legacy flags that were given, and removes values without
+/// effect from `layer`.
 pub fn find(matches: &clap::ArgMatches, layer: &mut Layer) -> LegacyFlagFindings {
     let mut notes = Vec::new();
     let mut refusals = Vec::new();

@@ -43,8 +43,8 @@ pub enum StatusPage {
     Ipam,
 }
 
-/// Lists the targets as the user gave them, so that scripts can pass them to `weave forget`. For
-/// people, adds why a target has no address.
+/// Lists the targets exactly as the user gave them, so that scripts can pass them to `weave
+/// forget`. The aligned layout also explains why a target's name is unresolved.
 fn targets(router: &Router, layout: PageLayout) -> String {
     let mut out = String::new();
     for target in &router.targets {
@@ -64,7 +64,7 @@ pub(crate) fn line(out: &mut String, label: &str, value: &str) {
     let _ = writeln!(out, "{label:>15}: {value}");
 }
 
-/// Begins the lines of a service.
+/// Starts a new section of the summary, with a blank line and a `Service:` heading.
 pub(crate) fn service(out: &mut String, name: &str) {
     out.push('\n');
     line(out, "Service", name);
@@ -239,8 +239,8 @@ fn router(out: &mut String, report: &Report) {
     }
 }
 
-/// A password encrypts no traffic of containers if all addresses are trusted, as they are by
-/// default on Kubernetes.
+/// Returns the value of the `Encryption` line. If all addresses are trusted, which is the default
+/// on Kubernetes, a password only encrypts the control plane.
 fn encryption(is_on: bool, trusted_subnets: &[String]) -> &'static str {
     let trusts_all = ["0.0.0.0/0", "::/0"]
         .into_iter()
@@ -263,7 +263,7 @@ fn with_reason(value: impl std::fmt::Display, reason: &str) -> String {
     }
 }
 
-/// Total number of dropped packets, with the number per reason.
+/// Adds a line with the sum of `counts`, followed by the individual counts in parentheses.
 fn total_line<'a>(out: &mut String, label: &str, counts: impl Iterator<Item = (&'a str, u64)>) {
     let (kinds, numbers): (Vec<_>, Vec<_>) =
         counts.map(|(kind, n)| (format!("{kind} {n}"), n)).unzip();
@@ -294,7 +294,8 @@ fn sleeve_service(out: &mut String, sleeve: &Sleeve, connections: &[Connection])
     total_line(out, "Drops", drops(&sleeve.counters));
 }
 
-/// Host settings that other programs changed and the daemon restored.
+/// Adds the section about host settings that other programs have changed and the daemon has
+/// restored.
 fn repairs_service(out: &mut String, repairs: &Repairs) {
     let is_ready = repairs.problems.is_empty();
     let status = if is_ready { "ready" } else { "failing" };
@@ -369,7 +370,8 @@ fn fast_datapath(out: &mut String, fastdp: &FastDatapath) {
     }
 }
 
-/// Restored entries of BPF maps, by map. `None` if there were none.
+/// Summarizes how many entries of each BPF map the daemon has had to restore; `None` if there were
+/// none.
 fn repairs(fastdp: &FastDatapath) -> Option<String> {
     let repaired: Vec<_> = fastdp
         .repairs
@@ -439,8 +441,8 @@ fn arrow(outbound: bool) -> &'static str {
     if outbound { "->" } else { "<-" }
 }
 
-/// Returns the width of a column: `min_width` as in Weave Net, or in the aligned layout as wide as
-/// the texts.
+/// Returns the width of a column. The fixed layout uses Weave Net's `min_width`, and the aligned
+/// layout widens the column to fit all `texts`.
 fn width<'a>(min_width: usize, layout: PageLayout, texts: impl Iterator<Item = &'a str>) -> usize {
     if layout == PageLayout::Fixed {
         return min_width;
@@ -513,7 +515,8 @@ fn dns(dns: &Dns, router: &Router, layout: PageLayout) -> String {
 
 /// Returns the hostname of an entry without the domain `suffix`.
 fn bare_name(entry: &DnsEntry, suffix: &str) -> String {
-    // Names keep the letter case in which they were registered, also in the domain.
+    // Compare case-insensitively, because a name keeps the case in which it was registered, even in
+    // its domain.
     let at = entry.hostname.len().checked_sub(suffix.len());
     let split = at.and_then(|at| entry.hostname.split_at_checked(at));
     let bare = split.filter(|(_, end)| end.eq_ignore_ascii_case(suffix));

@@ -1,4 +1,4 @@
-//! Compresses the output of `cargo xtask build-ebpf` to where `include_bytes!` reads it.
+//! Compresses the output of `cargo xtask build-ebpf` into `OUT_DIR`, where `include_bytes!` reads it.
 //!
 //! A development build takes an empty file in place of a missing one, so that lints, unit tests and
 //! editors work without a compiler for BPF, and says so in a warning. A release build fails
@@ -50,8 +50,8 @@ fn directory(variable: &str) -> PathBuf {
     env::var_os(variable).unwrap_or_default().into()
 }
 
-/// Creates a directory that looks old. Cargo builds a crate again if a watched path is missing, or
-/// is newer than the start of the last build.
+/// Creates a directory with an old modification time. Cargo would rebuild this crate if the watched
+/// path were missing, or newer than the start of the last build.
 fn create_backdated(directory: &Path) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     fs::File::open(directory)?.set_modified(SystemTime::UNIX_EPOCH)

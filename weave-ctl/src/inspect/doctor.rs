@@ -1,4 +1,7 @@
-//! `weave doctor --all`: the findings of all hosts, and the matrix or a summary of their paths.
+//! `weave doctor --all`: the findings of all hosts, and the state of the paths between them.
+//!
+//! A small cluster gets a matrix with one character per path, and a large one a summary. Findings are
+//! grouped by their root cause.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +16,7 @@ use super::{print_json, query_cluster, wrapped};
 use crate::terminal::{Format, Terminal};
 use crate::{Env, Failure, Outcome, out};
 
-/// Signs of the matrix, by the kind of the path.
+/// Character that represents each kind of path in the matrix.
 const SIGNS: [(PathKind, char); 7] = [
     (PathKind::SameHost, '·'),
     (PathKind::Bypass, 'B'),
@@ -27,11 +30,11 @@ const SIGNS: [(PathKind, char); 7] = [
 const NAME: usize = 24;
 /// Largest number of hosts that the matrix shows.
 const MAX_MATRIX: usize = 32;
-/// Number of findings of one kind that are described. The others are counted.
+/// Number of findings of one kind that are described in full. Any further ones are only counted.
 const MAX_OF_A_KIND: usize = 3;
 
-/// Exits with 1 if any host has a problem or a warning, and else with 2 if one could not be checked
-/// completely.
+/// Runs `weave doctor --all`. Exits with 1 if any host has a problem or a warning, and otherwise with 2 if
+/// any host could not be checked completely.
 pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
     let wanted = Wanted {
         doctor: true,
@@ -63,30 +66,7 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
             &json!({"findings": causes, "paths": paths, "silent": view.silent, "gaps": gaps}),
         )?;
     } else {
-        let mut text = if view.names().count() <= MAX_MATRIX {
-            matrix(&view)
-        } else {
-            summary(&view)
-        };
-
-        for (severity, heading) in HEADINGS {
-            let group = causes
-                .iter()
-                .filter(|cause| cause.finding.severity() == severity);
-            let group = describe_all(group);
-            if !group.is_empty() {
-                text += &format!(
-                    "\n{}{group}",
-                    Terminal::from_process().colour.paint(severity, heading)
-                );
-            }
-        }
-
-        if !gaps.is_empty() {
-            text += "\nNOT FULLY CHECKED\n";
-        }
-        text.extend(gaps.iter().map(|gap| wrapped("  ", gap)));
-
+        let text = describe_cluster(&view, &causes, &gaps);
         let answered = view.hosts.len();
         let all = view.names().count();
         let result = match broken {
@@ -104,6 +84,35 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
         (0, false) => Err(Failure::silent(2)),
         _ => Err(Failure::silent(1)),
     }
+}
+
+/// Returns the paths, the findings grouped by severity, and the list of what could not be checked.
+fn describe_cluster(view: &ClusterView, causes: &[RootCause], gaps: &[String]) -> String {
+    let mut text = if view.names().count() <= MAX_MATRIX {
+        matrix(view)
+    } else {
+        summary(view)
+    };
+
+    for (severity, heading) in HEADINGS {
+        let group = causes
+            .iter()
+            .filter(|cause| cause.finding.severity() == severity);
+        let group = describe_all(group);
+        if !group.is_empty() {
+            text += &format!(
+                "\n{}{group}",
+                Terminal::from_process().colour.paint(severity, heading)
+            );
+        }
+    }
+
+    if !gaps.is_empty() {
+        text += "\nNOT FULLY CHECKED\n";
+    }
+    text.extend(gaps.iter().map(|gap| wrapped("  ", gap)));
+
+    text
 }
 
 /// Describes the first findings of each kind.
@@ -147,7 +156,7 @@ fn describe(cause: &RootCause) -> String {
     text
 }
 
-/// Returns the number of paths of each kind, with the first of those that are relayed or down.
+/// Returns the number of paths of each kind. For relayed and broken paths it also names the first few.
 fn summary(view: &ClusterView) -> String {
     let links: Vec<_> = view
         .hosts
@@ -185,7 +194,7 @@ fn summary(view: &ClusterView) -> String {
     text
 }
 
-/// Returns the sign of a path in the matrix; `None` stands for a host that has not answered.
+/// Returns the character for a path in the matrix. `path` is `None` if the host has not answered.
 fn sign(path: Option<PathKind>) -> char {
     SIGNS
         .iter()
@@ -193,8 +202,8 @@ fn sign(path: Option<PathKind>) -> char {
         .map_or('?', |(_, sign)| *sign)
 }
 
-/// Returns a row for each host that has answered, and a column for each host. Many hosts need
-/// several blocks.
+/// Renders the matrix of paths, with a row and a column for each host. If the columns don't fit the
+/// terminal, they are split into several blocks.
 fn matrix(view: &ClusterView) -> String {
     let all: Vec<_> = (1..).zip(view.names()).collect();
     let longest = view
@@ -233,37 +242,45 @@ mod tests {
 
     use super::*;
 
+    /// Returns one of a thousand hosts, with a working path, a broken path and two findings.
+    fn host(number: usize) -> Host {
+        let links = [(1, PathKind::Bypass), (2, PathKind::Down)].map(|(step, path)| {
+            let link = Link {
+                path,
+                ..Link::default()
+            };
+            (((number + step) % 1000).to_string(), link)
+        });
+
+        Host {
+            name: format!("h{number}"),
+            peer: number.to_string(),
+            links: links.into(),
+            findings: vec![
+                finding("own", number.to_string()),
+                finding("shared", String::new()),
+            ],
+            ..Host::default()
+        }
+    }
+
+    fn finding(id: &str, what: String) -> Finding {
+        Finding {
+            id: id.to_owned(),
+            what,
+            ..Finding::default()
+        }
+    }
+
     #[test]
     fn the_text_for_a_thousand_hosts_is_short() {
-        let host = |number: usize| {
-            let link = |step: usize, path| {
-                let link = Link {
-                    path,
-                    ..Link::default()
-                };
-                (((number + step) % 1000).to_string(), link)
-            };
-            let finding = |id: &str, what| Finding {
-                id: id.to_owned(),
-                what,
-                ..Finding::default()
-            };
-            Host {
-                name: format!("h{number}"),
-                peer: number.to_string(),
-                links: [link(1, PathKind::Bypass), link(2, PathKind::Down)].into(),
-                findings: vec![
-                    finding("own", number.to_string()),
-                    finding("shared", String::new()),
-                ],
-                ..Host::default()
-            }
-        };
         let view = ClusterView {
             hosts: (0..1000).map(host).collect(),
             ..ClusterView::default()
         };
+
         let text = summary(&view) + &describe_all(view.causes().iter());
+
         assert!(text.lines().count() < 20, "{text}");
         for part in [
             "1000 fast path, bypass",

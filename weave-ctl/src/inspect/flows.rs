@@ -12,6 +12,7 @@ use serde_json::json;
 use weave_doctor::Severity;
 use weave_inspect::KEPT;
 use weave_inspect::messages::{ClusterView, End, FlowAggregate, Kind, Wanted};
+use weave_inspect::suggest::Suggestion;
 use weave_types::units;
 
 use super::picture::{ClusterWatcher, INTERVAL};
@@ -57,7 +58,8 @@ impl FlowsArgs {
             .collect();
         let host = view.host_called(name).map(|found| found.host);
 
-        // Containers that have exited are known only by the names in their aggregates.
+        // Also match by name directly, because containers that have exited appear only in their
+        // aggregates, and not in the cluster view.
         aggregates.retain(|aggregate| {
             [&aggregate.from, &aggregate.to].into_iter().any(|end| {
                 end.is_among(name)
@@ -155,7 +157,7 @@ fn reason(aggregate: &FlowAggregate) -> String {
     rule.chain(near_miss).collect()
 }
 
-/// Prints those warnings that are not in `said` yet, and adds them to it.
+/// Prints the warnings that are not in `said` yet, and adds them to it.
 fn warn_once(said: &mut BTreeSet<String>, texts: Vec<String>) {
     for text in texts {
         if said.len() < 1000 && said.insert(text.clone()) {
@@ -228,7 +230,7 @@ async fn follow(args: &FlowsArgs, env: &Env) -> Outcome {
     }
 }
 
-/// Commands that try a suggestion, and then enforce it.
+/// Commands that apply suggested policies in audit mode, and then enforce them.
 const APPLY: &str = "    weave policy apply --audit -f FILE\n  Then enforce them:\n    weave policy apply -f FILE\n";
 const APPLY_WITH_KUBECTL: &str = "    kubectl annotate --local -f FILE weave.works/audit=true -o json | kubectl apply -f -\n  \
     Then enforce them:\n    kubectl apply -f FILE\n";
@@ -247,7 +249,7 @@ pub(crate) struct SuggestArgs {
     json: bool,
 }
 
-/// Returns the container that has the address of a socket, and the port.
+/// Returns the container that has the IP address of a socket, together with the socket's port.
 fn server_at<'a>(view: &'a ClusterView, address: &SocketAddr) -> Option<(&'a End, u16)> {
     Some((&view.owner(address.ip())?.end, address.port()))
 }
@@ -260,98 +262,18 @@ fn is_from_outside(flow: &FlowAggregate, server: &End, port: u16) -> bool {
     is_used && flow.from.kind != Kind::Container && flow.to == *server && flow.port.number == port
 }
 
+/// Returns whether one end of a flow is in `namespace`; `None` matches all.
+fn is_in(end: &End, namespace: Option<&str>) -> bool {
+    namespace.is_none_or(|name| end.namespace == name)
+}
+
 pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
     let view = query_cluster(&env.client(), Wanted::flows(KEPT)).await?;
     let namespace = args
         .namespace
         .as_deref()
         .map(|name| name.trim_end_matches('/'));
-    let is_wanted = |end: &&End| namespace.is_none_or(|name| end.namespace == name);
-    let (aggregates, untranslated) = view.judged();
-
-    // Jobs that have ended will run again.
-    let ended = aggregates
-        .iter()
-        .flat_map(|aggregate| [&aggregate.from, &aggregate.to])
-        .filter(|end| end.kind == Kind::Container && !end.namespace.is_empty());
-    let running: Vec<_> = view.containers().map(|container| &container.end).collect();
-    let subjects: Vec<_> = running
-        .iter()
-        .copied()
-        .chain(ended)
-        .filter(is_wanted)
-        .collect();
-    if subjects.is_empty() {
-        let place = namespace.map_or_else(String::new, |name| format!(" in the namespace {name}"));
-        bail!("There is no container{place}: see 'weave ls'.");
-    }
-
-    // Skip the containers of hosts that don't count flows, because a policy would deny their own
-    // connections.
-    let counting: Vec<_> = view
-        .hosts
-        .iter()
-        .filter(|host| host.watched_seconds.is_some())
-        .map(|host| &host.name)
-        .collect();
-    let unseen: BTreeSet<_> = view
-        .containers()
-        .filter(|container| !counting.contains(&&container.host))
-        .map(|container| container.end.folded())
-        .collect();
-    let (skipped, subjects): (Vec<_>, Vec<_>) = subjects
-        .into_iter()
-        .partition(|end| unseen.contains(&end.folded()));
-
-    let mut exported: Vec<_> = view
-        .hosts
-        .iter()
-        .flat_map(|host| &host.exported)
-        .filter_map(|address| server_at(&view, address))
-        .collect();
-
-    // The clients of a published port change, and docker-proxy hides them.
-    let (used, unused): (Vec<_>, Vec<_>) = view
-        .hosts
-        .iter()
-        .flat_map(|host| &host.published)
-        .filter_map(|address| server_at(&view, address))
-        .partition(|(server, port)| {
-            aggregates
-                .iter()
-                .any(|flow| is_from_outside(flow, server, *port))
-        });
-    exported.extend(used);
-
-    let mut found = weave_inspect::suggest::suggest(&subjects, &running, &aggregates, &exported)
-        .map_err(Failure::error)?;
-
-    let untranslated = untranslated
-        .into_iter()
-        .filter(|(client, _)| is_wanted(&client));
-    found
-        .warnings
-        .extend(untranslated.map(|(_, warning)| warning));
-
-    for (end, port) in unused {
-        let is_open = exported
-            .iter()
-            .any(|(other, number)| other.folded() == end.folded() && *number == port);
-        if subjects.contains(&end) && !is_open {
-            let end = end.folded();
-            found.warnings.insert(format!("port {port} of {end} is published, but no outside client has used it, so it is closed to them"));
-        }
-    }
-
-    for end in skipped.into_iter().map(End::folded) {
-        let warning = format!("{end} gets no policy, because its host reported no flows");
-        found.warnings.insert(warning);
-    }
-
-    for gap in view.gaps() {
-        let warning = format!("connections may be missing: {gap}");
-        found.warnings.insert(warning);
-    }
+    let found = build_suggestion(&view, namespace)?;
 
     let watched = view
         .hosts
@@ -362,45 +284,9 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
     if args.json {
         print_json(&json!({"watched_seconds": watched, "suggestion": found}))?;
     } else {
-        let lines = [
-            format!(
-                "The hosts have watched for {}. These policies deny whatever did not happen in that time, such as a nightly backup.",
-                units::duration(watched)
-            ),
-            format!(
-                "Checked: they allow {} of the {} observed flows that need a rule.",
-                found.checked,
-                found.checked + found.denied.len()
-            ),
-            "All replicas and versions of a service have the same rights.".to_owned(),
-            "Try them first, and look for 'audit' in 'weave flows':".to_owned(),
-        ];
-        let mut comment: String = lines.iter().map(|line| wrapped("  ", line)).collect();
+        out(&(header_comment(&view, &found, watched) + &found.documents.join("---\n")));
 
-        // Commands are not wrapped, so that they can be copied.
-        comment += if view.kubernetes.is_some() {
-            APPLY_WITH_KUBECTL
-        } else {
-            APPLY
-        };
-
-        for (service, value) in &found.labels {
-            comment += &format!(
-                "  To restrict only the egress of {service}, give it this label instead:\n    weave.egress={value}\n"
-            );
-        }
-        comment.extend(
-            found
-                .warnings
-                .iter()
-                .map(|warning| wrapped("  ", &format!("WARNING: {warning}"))),
-        );
-
-        let comment: String = comment
-            .lines()
-            .map(|line| format!("#{}\n", &line[1..]))
-            .collect();
-        out(&(comment + &found.documents.join("---\n")));
+        // If the output is redirected, the user won't see the warnings in the comment.
         if !std::io::IsTerminal::is_terminal(&std::io::stdout()) {
             warn(found.warnings);
         }
@@ -412,4 +298,166 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
         )),
         None => Ok(()),
     }
+}
+
+/// Derives policies for the containers in `namespace` from the flows in `view`, with warnings about
+/// everything that they may miss.
+fn build_suggestion(view: &ClusterView, namespace: Option<&str>) -> Result<Suggestion, Failure> {
+    let (aggregates, untranslated) = view.judged();
+
+    // Include containers that appear only in past flows, because jobs that have ended will run again.
+    let ended = aggregates
+        .iter()
+        .flat_map(|aggregate| [&aggregate.from, &aggregate.to])
+        .filter(|end| end.kind == Kind::Container && !end.namespace.is_empty());
+    let running: Vec<&End> = view.containers().map(|container| &container.end).collect();
+    let subjects: Vec<&End> = running
+        .iter()
+        .copied()
+        .chain(ended)
+        .filter(|end| is_in(end, namespace))
+        .collect();
+    if subjects.is_empty() {
+        let place = namespace.map_or_else(String::new, |name| format!(" in the namespace {name}"));
+        bail!("There is no container{place}: see 'weave ls'.");
+    }
+
+    // Skip services on hosts that don't count flows. Their connections are unknown, so a suggested policy
+    // would deny them all.
+    let unseen = unobserved_services(view);
+    let (skipped, subjects): (Vec<&End>, Vec<&End>) = subjects
+        .into_iter()
+        .partition(|end| unseen.contains(&end.folded()));
+
+    let ports = ExternalPorts::of(view, &aggregates);
+    let mut found = weave_inspect::suggest::suggest(&subjects, &running, &aggregates, &ports.open)
+        .map_err(Failure::error)?;
+
+    for (client, warning) in untranslated {
+        if is_in(&client, namespace) {
+            found.warnings.insert(warning);
+        }
+    }
+    found.warnings.extend(ports.warnings(&subjects));
+
+    for end in skipped.into_iter().map(End::folded) {
+        let warning = format!("{end} gets no policy, because its host reported no flows");
+        found.warnings.insert(warning);
+    }
+
+    for gap in view.gaps() {
+        let warning = format!("connections may be missing: {gap}");
+        found.warnings.insert(warning);
+    }
+
+    Ok(found)
+}
+
+/// Returns the services that have a replica on a host that doesn't count flows.
+fn unobserved_services(view: &ClusterView) -> BTreeSet<End> {
+    let counting: Vec<_> = view
+        .hosts
+        .iter()
+        .filter(|host| host.watched_seconds.is_some())
+        .map(|host| &host.name)
+        .collect();
+
+    view.containers()
+        .filter(|container| !counting.contains(&&container.host))
+        .map(|container| container.end.folded())
+        .collect()
+}
+
+/// Ports of containers that clients outside the weave network can reach.
+struct ExternalPorts<'a> {
+    /// Ports that the suggested policies leave open to everybody.
+    open: Vec<(&'a End, u16)>,
+    /// Ports that Docker publishes, but that no outside client has used.
+    unused: Vec<(&'a End, u16)>,
+}
+
+impl<'a> ExternalPorts<'a> {
+    fn of(view: &'a ClusterView, aggregates: &[FlowAggregate]) -> Self {
+        let mut open: Vec<_> = view
+            .hosts
+            .iter()
+            .flat_map(|host| &host.exported)
+            .filter_map(|address| server_at(view, address))
+            .collect();
+
+        // If any outside client has used a published port, open it to everybody. A narrower rule wouldn't
+        // work, because the clients change and docker-proxy hides their addresses.
+        let (used, unused): (Vec<_>, Vec<_>) = view
+            .hosts
+            .iter()
+            .flat_map(|host| &host.published)
+            .filter_map(|address| server_at(view, address))
+            .partition(|(server, port)| {
+                aggregates
+                    .iter()
+                    .any(|flow| is_from_outside(flow, server, *port))
+            });
+        open.extend(used);
+
+        Self { open, unused }
+    }
+
+    /// Returns a warning for each published port of `subjects` that the suggested policies close.
+    fn warnings(&self, subjects: &[&End]) -> Vec<String> {
+        let mut warnings = Vec::new();
+
+        for &(end, port) in &self.unused {
+            let is_open = self
+                .open
+                .iter()
+                .any(|(other, number)| other.folded() == end.folded() && *number == port);
+            if subjects.contains(&end) && !is_open {
+                let end = end.folded();
+                warnings.push(format!("port {port} of {end} is published, but no outside client has used it, so it is closed to them"));
+            }
+        }
+
+        warnings
+    }
+}
+
+/// Returns the YAML comment that precedes the suggested policies. `watched` is the time for which all
+/// hosts have counted flows, in seconds.
+fn header_comment(view: &ClusterView, found: &Suggestion, watched: u64) -> String {
+    let lines = [
+        format!(
+            "The hosts have watched for {}. These policies deny whatever did not happen in that time, such as a nightly backup.",
+            units::duration(watched)
+        ),
+        format!(
+            "Checked: they allow {} of the {} observed flows that need a rule.",
+            found.checked,
+            found.checked + found.denied.len()
+        ),
+        "All replicas and versions of a service have the same rights.".to_owned(),
+        "Try them first, and look for 'audit' in 'weave flows':".to_owned(),
+    ];
+    let mut comment: String = lines.iter().map(|line| wrapped("  ", line)).collect();
+
+    // Commands are not wrapped, so that they can be copied.
+    comment += if view.kubernetes.is_some() {
+        APPLY_WITH_KUBECTL
+    } else {
+        APPLY
+    };
+
+    for (service, value) in &found.labels {
+        comment += &format!(
+            "  To restrict only the egress of {service}, give it this label instead:\n    weave.egress={value}\n"
+        );
+    }
+    for warning in &found.warnings {
+        comment += &wrapped("  ", &format!("WARNING: {warning}"));
+    }
+
+    // Each line is indented, so its first space can become the comment sign.
+    comment
+        .lines()
+        .map(|line| format!("#{}\n", &line[1..]))
+        .collect()
 }

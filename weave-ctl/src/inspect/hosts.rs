@@ -44,8 +44,8 @@ pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
     }
 
     let mut rows = hosts::list(&report, &ClusterView::default());
-    // Only neighbours announce their version. The others have to be asked, which needs more
-    // privileges.
+    // Only direct neighbours announce their version. For other peers, query the cluster. That needs
+    // more privileges, so carry on without it if it fails.
     if !report.router.indirect_peers.is_empty() || !report.router.idle_peers.is_empty() {
         match query_cluster(&client, Wanted::default()).await {
             Ok(view) => rows = hosts::list(&report, &view),

@@ -36,7 +36,7 @@ pub(crate) struct MapArgs {
     json: bool,
 }
 
-/// The script of the page. Each part uses only those before it.
+/// JavaScript of the page. The order matters: each file may only use the files before it.
 const SCRIPT: &str = concat!(
     include_str!("map/text.js"),
     include_str!("map/graph.js"),
@@ -46,7 +46,8 @@ const SCRIPT: &str = concat!(
     include_str!("map/map.js"),
 );
 
-/// Returns the page. `snapshot` is its data in JSON, or `null` if it asks the server.
+/// Returns the HTML page. `snapshot` is the JSON data to embed, or `null` to make the page fetch its data
+/// from the server.
 fn page(snapshot: &str) -> String {
     let nonce = format!("{:032x}", rand::random::<u128>());
     let page = include_str!("map/page.html")
@@ -62,12 +63,33 @@ fn write_private(path: &Path, text: &str) -> io::Result<()> {
         return fs::write(path, text);
     }
 
-    // An earlier file may belong to another user, or be a link that has come with a project.
+    // Replace an existing file instead of writing through it. It could belong to another user, or be a
+    // symbolic link that came with a checked-out project.
     if path.symlink_metadata().is_ok() {
         fs::remove_file(path)?;
     }
 
     crate::bugreport::create_private(path, text.as_bytes())
+}
+
+/// Latest snapshot of the cluster, shared by all open pages.
+struct SnapshotCache {
+    watcher: ClusterWatcher,
+    taken_at: Instant,
+    json: String,
+}
+
+impl SnapshotCache {
+    /// Returns the snapshot as JSON, after querying the cluster again if it is stale.
+    async fn current(&mut self) -> Result<String, Failure> {
+        if self.taken_at.elapsed() > INTERVAL / 2 {
+            let picture = self.watcher.next().await?;
+            self.taken_at = Instant::now();
+            self.json = picture.to_json().to_string();
+        }
+
+        Ok(self.json.clone())
+    }
 }
 
 pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
@@ -103,28 +125,22 @@ pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
          Press Ctrl-C to stop.\n"
     ));
 
-    // All browsers share one cluster query, and there is none while no page is open.
-    let latest = Arc::new(Mutex::new((
+    // The cluster is queried on demand, so all browsers share one query, and none runs while no page is
+    // open.
+    let cache = Arc::new(Mutex::new(SnapshotCache {
         watcher,
-        Instant::now(),
-        first.to_json().to_string(),
-    )));
+        taken_at: Instant::now(),
+        json: first.to_json().to_string(),
+    }));
     let data = async move || {
-        let (watcher, at, json) = &mut *latest.lock().await;
-        if at.elapsed() > INTERVAL / 2 {
-            let picture = watcher
-                .next()
-                .await
-                .map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.text))?;
-            *at = Instant::now();
-            *json = picture.to_json().to_string();
-        }
+        let current = cache.lock().await.current().await;
+        let json = current.map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.text))?;
 
         let headers = [
             (CONTENT_TYPE, "application/json"),
             (CACHE_CONTROL, "no-store"),
         ];
-        Ok::<_, (StatusCode, String)>((headers, json.clone()))
+        Ok::<_, (StatusCode, String)>((headers, json))
     };
 
     let hint = "Use the address that 'weave map' printed.\n";

@@ -1,5 +1,5 @@
-//! Names on the command line. All reading commands resolve them here, by the rules of
-//! [`weave_inspect::resolve`].
+//! Resolves the names on the command line. All read-only commands use this module, which applies the
+//! rules of [`weave_inspect::resolve`].
 //!
 //! A `ClusterNameResolver` turns the names of containers, services and hosts into addresses, and a
 //! pair of names into the connections between their replicas. It queries the cluster only when a
@@ -18,12 +18,12 @@ use weave_policy::workload::Port;
 use super::meaning::{ResolvedDestination, group_by_meaning};
 use crate::{Env, Failure, container, note};
 
-/// Time limit for a lookup without which a command still works.
+/// Time limit for optional lookups, which a command can do without.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Largest number of pairs of replicas that are all checked.
+/// Maximum number of replica pairs for which every combination is checked.
 const MAX_PAIRS: usize = 256;
-/// Advice for a host that is named, but isn't on the weave network. Rules may treat each of its
-/// other addresses differently.
+/// Advice for when the user names a host that has no address on the weave network. The command can't pick
+/// one of its other addresses, because rules may treat each of them differently.
 pub(super) const USE_HOST_ADDRESS: &str = "give one of the host's own addresses instead of its name; 'ip address' on that host shows them";
 
 /// Removes the brackets around an IPv6 address.
@@ -69,7 +69,8 @@ pub(super) fn unknown(name: &str) -> Failure {
     )
 }
 
-/// Resolves names for commands that otherwise need no cluster query. It makes at most one.
+/// Resolves names for commands that otherwise need no cluster query. It queries the cluster lazily, and at
+/// most once.
 pub(crate) struct ClusterNameResolver<'a> {
     env: &'a Env,
     view: Option<Result<ClusterView, Failure>>,
@@ -99,9 +100,9 @@ impl<'a> ClusterNameResolver<'a> {
         Ok(first.addresses.first().map_or(text, IpAddr::to_string))
     }
 
-    /// As [`Self::address`], for the connections between the replicas of two names. The addresses
-    /// of each are of one network and one family if possible. A Kubernetes Service stands for its
-    /// backends.
+    /// Like [`Self::address`], but returns the connections between the replicas of two names. Where possible,
+    /// both addresses of a connection are on the same network and of the same IP family. A Kubernetes Service
+    /// is expanded to its backends.
     pub(crate) async fn connections(
         &mut self,
         from: &str,
@@ -110,10 +111,10 @@ impl<'a> ClusterNameResolver<'a> {
     ) -> Result<Vec<CheckConnection>, Failure> {
         let clients = self.resolve(from, None).await?;
 
-        // The daemon follows a ClusterIP itself.
+        // Pass an IP address through unchanged. If it is a ClusterIP, the daemon finds the backends itself.
         if to.parse::<IpAddr>().is_ok() {
             return self
-                .connections_to((from, &clients), ResolvedDestination::literal(to), port)
+                .connections_to(from, &clients, ResolvedDestination::literal(to), port)
                 .await;
         }
 
@@ -123,8 +124,7 @@ impl<'a> ClusterNameResolver<'a> {
         let to = view.follow_aliases(to, near);
 
         if let Some(call) = view.call(to, near, port) {
-            let connections =
-                call.and_then(|call| to_backends(view, &call, (from, &clients), port));
+            let connections = call.and_then(|call| to_backends(view, &call, from, &clients, port));
             return connections
                 .map_err(|broken| failure!("{}. See '{}'.", broken.what, broken.run));
         }
@@ -132,7 +132,7 @@ impl<'a> ClusterNameResolver<'a> {
         let groups = group_by_meaning(&daemon, view, clients, to).await;
         let mut all = Vec::new();
         for (meaning, clients) in groups {
-            all.extend(self.connections_to((from, &clients), meaning, port).await?);
+            all.extend(self.connections_to(from, &clients, meaning, port).await?);
         }
 
         Ok(all)
@@ -141,7 +141,8 @@ impl<'a> ClusterNameResolver<'a> {
     /// Returns the connections from the replicas of `from` to a destination.
     async fn connections_to(
         &mut self,
-        (from, clients): (&str, &[Container]),
+        from: &str,
+        clients: &[Container],
         meaning: ResolvedDestination,
         port: Port,
     ) -> Result<Vec<CheckConnection>, Failure> {
@@ -156,7 +157,7 @@ impl<'a> ClusterNameResolver<'a> {
 
         let ends = pairs(clients, &servers).into_iter();
         Ok(ends
-            .map(|(client, server)| connection((from, client), (&to, server), port))
+            .map(|(client, server)| connection(from, client, &to, server, port))
             .collect())
     }
 
@@ -234,10 +235,13 @@ impl<'a> ClusterNameResolver<'a> {
     }
 }
 
-/// Returns the connection between two ends, each with the name by which the user has called it.
+/// Returns the connection from `client` to `server`. `from` and `to` are the names that the user gave for
+/// them.
 fn connection(
-    (from, client): (&str, &Container),
-    (to, server): (&str, &Container),
+    from: &str,
+    client: &Container,
+    to: &str,
+    server: &Container,
     port: Port,
 ) -> CheckConnection {
     CheckConnection {
@@ -250,8 +254,8 @@ fn connection(
     }
 }
 
-/// Returns the first of `own` addresses whose family the other end has too, or else the first one.
-/// Without any, returns the `name`.
+/// Returns the first address in `own` whose IP family also occurs in `others`, or else simply the first.
+/// Returns `name` if `own` is empty.
 fn choose_address(own: &[IpAddr], others: &[IpAddr], name: &str) -> String {
     own.iter()
         .find(|address| {
@@ -263,12 +267,13 @@ fn choose_address(own: &[IpAddr], others: &[IpAddr], name: &str) -> String {
         .map_or_else(|| name.to_owned(), IpAddr::to_string)
 }
 
-/// Returns the connections to the backends of a Kubernetes Service. Beyond [`MAX_PAIRS`], each
-/// further client gets only one.
+/// Returns the connections to the backends of a Kubernetes Service. Once there are [`MAX_PAIRS`], each
+/// remaining client is paired with only one backend.
 fn to_backends(
     view: &ClusterView,
     call: &ServiceCall,
-    (from, clients): (&str, &[Container]),
+    from: &str,
+    clients: &[Container],
     port: Port,
 ) -> Result<Vec<CheckConnection>, BrokenService> {
     let mut all = Vec::new();
@@ -285,8 +290,10 @@ fn to_backends(
                 ..port
             };
             all.push(connection(
-                (from, client),
-                (&call.service, &at_address(backend.ip())),
+                from,
+                client,
+                &call.service,
+                &at_address(backend.ip()),
                 port,
             ));
         }
@@ -302,8 +309,8 @@ fn at_address(address: IpAddr) -> Container {
     }
 }
 
-/// Returns all pairs. Beyond [`MAX_PAIRS`], each replica is paired only with the first of the other
-/// side.
+/// Pairs each client with each server. If that would exceed [`MAX_PAIRS`], pairs each replica only with
+/// the first replica of the other side.
 fn pairs<'a, C, S>(clients: &'a [C], servers: &'a [S]) -> Vec<(&'a C, &'a S)> {
     let is_small = clients.len().saturating_mul(servers.len()) <= MAX_PAIRS;
     let mut pairs = Vec::new();

@@ -1,4 +1,4 @@
-//! Repeated queries with what has changed between them, for `flows -f`, `top` and `map`.
+//! Polls the cluster and computes what changed between queries, for `flows -f`, `top` and `map`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -24,8 +24,15 @@ pub(super) struct ClusterSnapshot {
     pub(super) view: ClusterView,
     /// Aggregates that have grown, with the counts since the previous cluster query.
     pub(super) new: Vec<FlowAggregate>,
-    /// Aggregates between services, each with its connections and bytes per second.
-    pub(super) services: Vec<(FlowAggregate, [f64; 2])>,
+    /// Flows between services, with the replicas of each service combined.
+    pub(super) services: Vec<ServiceFlow>,
+}
+
+/// Traffic between two services, with its rates since the previous cluster query.
+pub(super) struct ServiceFlow {
+    pub(super) aggregate: FlowAggregate,
+    pub(super) connections_per_second: f64,
+    pub(super) bytes_per_second: f64,
 }
 
 impl ClusterWatcher {
@@ -62,8 +69,8 @@ impl ClusterWatcher {
             }
         });
 
-        // A host that answers again brings old aggregates, so only those that were active since the
-        // previous query count as new.
+        // When a silent host answers again, its old aggregates look like growth. So count only aggregates that
+        // were active since the previous query as new.
         let seconds = (now - then).as_secs_f64().max(0.1);
         let new: Vec<_> = growth
             .filter(|aggregate| {
@@ -77,10 +84,12 @@ impl ClusterWatcher {
             .folded(aggregates.into_values())
             .into_iter()
             .map(|(key, aggregate)| {
-                (
+                let [connections, bytes] = counts(rates.get(&key));
+                ServiceFlow {
                     aggregate,
-                    counts(rates.get(&key)).map(|count| count as f64 / seconds),
-                )
+                    connections_per_second: connections as f64 / seconds,
+                    bytes_per_second: bytes as f64 / seconds,
+                }
             })
             .collect();
 
@@ -91,7 +100,7 @@ impl ClusterWatcher {
         })
     }
 
-    /// Returns a picture that has rates.
+    /// Queries the cluster twice, one interval apart, so that the returned snapshot has rates.
     pub(super) async fn settled(&mut self) -> Result<ClusterSnapshot, Failure> {
         self.next().await?;
         tokio::time::sleep(INTERVAL).await;
@@ -107,16 +116,13 @@ fn counts(aggregate: Option<&FlowAggregate>) -> [u64; 2] {
 impl ClusterSnapshot {
     /// Returns the data of the map's page, and of `--json`.
     pub(super) fn to_json(&self) -> Value {
-        let flows = self
-            .services
-            .iter()
-            .map(|(aggregate, [connections, bytes])| {
-                let mut value = json!(aggregate);
-                value["port"] = aggregate.port.to_string().into();
-                value["connections_per_second"] = json!(connections);
-                value["bytes_per_second"] = json!(bytes);
-                value
-            });
+        let flows = self.services.iter().map(|flow| {
+            let mut value = json!(flow.aggregate);
+            value["port"] = flow.aggregate.port.to_string().into();
+            value["connections_per_second"] = json!(flow.connections_per_second);
+            value["bytes_per_second"] = json!(flow.bytes_per_second);
+            value
+        });
 
         let view = &self.view;
         let hosts = view.hosts.iter().map(|host| {

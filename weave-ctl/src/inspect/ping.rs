@@ -156,6 +156,11 @@ pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
         attempts.push(attempt);
     }
 
+    conclude(&attempts, args.format)
+}
+
+/// Prints the JSON or the total for all attempts, and fails with the exit status of the worst one.
+fn conclude(attempts: &[PingAttempt], format: Format) -> Outcome {
     let worst = attempts
         .iter()
         .min_by_key(|attempt| std::cmp::Reverse(attempt.exit_status()));
@@ -170,7 +175,7 @@ pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
         1 => String::new(),
         all => format!("\n{working} of {all} connections work\n"),
     };
-    args.format.print(&json, &total);
+    format.print(&json, &total);
 
     match worst.map_or(1, PingAttempt::exit_status) {
         0 => Ok(()),

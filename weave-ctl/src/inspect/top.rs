@@ -1,8 +1,8 @@
 //! `weave top`: flows, hosts and paths, live in the terminal.
 //!
 //! The command queries the cluster every two seconds, and draws a table of flows, a table of hosts,
-//! and details of the selected row. `TopScreen` holds the selection and the filters, which outlast
-//! each query.
+//! and details of the selected row. `TopScreen` stores the selection and the filters, which persist across
+//! queries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
@@ -18,11 +18,11 @@ use ratatui::widgets::{Block, Borders, List, ListItem, ListState, Paragraph, Wra
 use tokio::signal::unix::{SignalKind, signal};
 use weave_doctor::Severity;
 use weave_doctor::text::Colour;
-use weave_inspect::messages::{ClusterView, End, Host, Silence, Silent};
+use weave_inspect::messages::{ClusterView, Host, Silence, Silent};
 use weave_types::{table, units};
 
 use super::flows::{severity, verdict};
-use super::picture::{ClusterSnapshot, ClusterWatcher, INTERVAL};
+use super::picture::{ClusterSnapshot, ClusterWatcher, INTERVAL, ServiceFlow};
 use super::print_json;
 use crate::terminal::Terminal;
 use crate::{Env, Failure, Outcome};
@@ -62,7 +62,7 @@ struct TopScreen {
     /// Selected row of each table.
     flow: usize,
     host: usize,
-    /// Reason why the picture is old.
+    /// Error of the latest cluster query, if it failed and the screen therefore shows stale data.
     problem: Option<String>,
 }
 
@@ -125,7 +125,7 @@ async fn show(
 }
 
 impl TopScreen {
-    /// Returns false for a key that ends the command.
+    /// Handles a key press. Returns false if the key ends the command.
     fn press(&mut self, key: KeyCode, modifiers: KeyModifiers) -> bool {
         let selected = match self.focus {
             FocusedTable::Flows => &mut self.flow,
@@ -163,24 +163,7 @@ impl TopScreen {
             .map(|network| network.name.clone())
             .collect();
 
-        let mut flows: Vec<_> = picture.services.iter().collect();
-        flows.retain(|(aggregate, _)| aggregate.denied || !self.only_denied);
-        if let Some(network) = &self.network {
-            let services: BTreeSet<_> = view
-                .containers()
-                .filter(|container| container.is_on(network))
-                .map(|container| (&container.end.namespace, &container.end.service))
-                .collect();
-            let is_on = |end: &End| services.contains(&(&end.namespace, &end.service));
-            flows.retain(|(aggregate, _)| is_on(&aggregate.from) || is_on(&aggregate.to));
-        }
-
-        // Sort by the order of magnitude of the rate, so that rows don't jump with every small
-        // change.
-        flows.sort_by_key(|(aggregate, [_, bytes])| {
-            let is_calm = !aggregate.denied || aggregate.idle_seconds > 30;
-            (is_calm, -(bytes.max(1.0).log10() as i32))
-        });
+        let flows = self.visible_flows(picture);
 
         let hosts = view.names().count();
         let all_hosts: Vec<_> = view
@@ -202,19 +185,7 @@ impl TopScreen {
         let keys = format!("{} {kind}flows  Tab switch  d denied  q quit ", flows.len());
         frame.render_widget(Line::from(keys).right_aligned(), head);
 
-        let flow_rows = flows.iter().map(|(aggregate, [_, bytes])| {
-            let rate = format!("{}/s", units::bytes(*bytes as u64));
-            (
-                severity(aggregate),
-                [
-                    aggregate.from.to_string(),
-                    aggregate.to.to_string(),
-                    aggregate.port.to_string(),
-                    verdict(aggregate).to_owned(),
-                    rate,
-                ],
-            )
-        });
+        let flow_rows = flows.iter().copied().map(flow_row);
         self.flow = self.flow.min(flows.len().saturating_sub(1));
         let selected = (self.focus == FocusedTable::Flows).then_some(self.flow);
         draw_table(
@@ -229,14 +200,52 @@ impl TopScreen {
         let selected = (self.focus == FocusedTable::Hosts).then_some(self.host);
         draw_table(frame, lower, HOST_HEADINGS, all_hosts.into_iter(), selected);
 
+        let details = self.details(view, flows.get(self.flow).copied());
+        let details = Paragraph::new(details.join("\n")).wrap(Wrap { trim: true });
+        frame.render_widget(details.block(Block::new().borders(Borders::TOP)), foot);
+    }
+
+    /// Returns the flows that pass the filters: recently denied ones first, then by descending rate.
+    fn visible_flows<'a>(&self, picture: &'a ClusterSnapshot) -> Vec<&'a ServiceFlow> {
+        let mut flows: Vec<_> = picture.services.iter().collect();
+        flows.retain(|flow| flow.aggregate.denied || !self.only_denied);
+
+        if let Some(network) = &self.network {
+            let services: BTreeSet<_> = picture
+                .view
+                .containers()
+                .filter(|container| container.is_on(network))
+                .map(|container| (&container.end.namespace, &container.end.service))
+                .collect();
+            flows.retain(|flow| {
+                [&flow.aggregate.from, &flow.aggregate.to]
+                    .into_iter()
+                    .any(|end| services.contains(&(&end.namespace, &end.service)))
+            });
+        }
+
+        // Sort by the order of magnitude of the rate, so that rows don't jump with every small change.
+        flows.sort_by_key(|flow| {
+            let is_calm = !flow.aggregate.denied || flow.aggregate.idle_seconds > 30;
+            (is_calm, -(flow.bytes_per_second.max(1.0).log10() as i32))
+        });
+
+        flows
+    }
+
+    /// Returns the lines at the bottom of the screen, which describe the selected row and any problems. `flow`
+    /// is the selected row in the table of flows.
+    fn details(&self, view: &ClusterView, flow: Option<&ServiceFlow>) -> Vec<String> {
         let mut details: Vec<_> = self.problem.iter().cloned().collect();
         if self.networks.len() > 1 || self.network.is_some() {
             let shown = self.network.as_deref().unwrap_or("all");
             details.push(format!("Network: {shown} (n shows the next)"));
         }
 
-        match (flows.get(self.flow), view.hosts.get(self.host)) {
-            (Some((aggregate, [rate, _])), _) if self.focus == FocusedTable::Flows => {
+        match (flow, view.hosts.get(self.host)) {
+            (Some(flow), _) if self.focus == FocusedTable::Flows => {
+                let aggregate = &flow.aggregate;
+                let rate = flow.connections_per_second;
                 details.push(format!(
                     "Connections: {rate:.1} per second, {} in the last hour",
                     aggregate.connections
@@ -261,13 +270,25 @@ impl TopScreen {
         }
 
         details.extend(view.gaps());
-        let details = Paragraph::new(details.join("\n")).wrap(Wrap { trim: true });
-        frame.render_widget(details.block(Block::new().borders(Borders::TOP)), foot);
+        details
     }
 }
 
-/// Returns the number of lines of the table of hosts, with its border. A row with a long name takes
-/// two.
+fn flow_row(flow: &ServiceFlow) -> (Severity, [String; 5]) {
+    let aggregate = &flow.aggregate;
+    let cells = [
+        aggregate.from.to_string(),
+        aggregate.to.to_string(),
+        aggregate.port.to_string(),
+        verdict(aggregate).to_owned(),
+        format!("{}/s", units::bytes(flow.bytes_per_second as u64)),
+    ];
+
+    (severity(aggregate), cells)
+}
+
+/// Returns the height of the table of hosts in lines, including its border. A row with a long name takes
+/// two lines.
 fn hosts_height(width: u16, rows: &[(Severity, [String; 5])]) -> u16 {
     let cells = rows.iter().map(|(_, cells)| cells.clone());
     let text = table::layout(width.into(), HOST_HEADINGS, cells).concat();
@@ -359,6 +380,7 @@ mod tests {
             networks: ["back", "front"].map(str::to_owned).into(),
             ..TopScreen::default()
         };
+
         for expected in [Some("back"), Some("front"), None] {
             screen.press(KeyCode::Char('n'), KeyModifiers::NONE);
             assert_eq!(screen.network.as_deref(), expected);
@@ -375,6 +397,7 @@ mod tests {
             "2 sleeve, up to 1 ms",
         ];
         let rows = vec![(Severity::Note, cells.map(str::to_owned)); 3];
+
         assert_eq!(hosts_height(200, &rows), 5);
         assert_eq!(hosts_height(80, &rows), 8);
     }

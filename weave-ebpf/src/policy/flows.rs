@@ -1,8 +1,8 @@
-//! Recognition of replies (control.md 6.3).
+//! Recognises replies, which pass even if the rules wouldn't let them start a connection (control.md 6.3).
 //!
-//! A container can make up any socket. Its sockets therefore prove only that an incoming packet is
-//! a reply, which the container could have asked for anyway. An outgoing packet is a reply only if
-//! the table has seen the request arrive.
+//! A container can create any socket that it likes. So its sockets are accepted only as evidence that an incoming
+//! packet is a reply, since the container could have requested that packet anyway. An outgoing packet counts as a
+//! reply only if the flow table has recorded the incoming request.
 
 use aya_ebpf::programs::TcContext;
 use weave_common::policy::Direction::{self, Egress, Ingress};
@@ -14,9 +14,9 @@ use super::rules;
 use super::socket::{self, Socket};
 use super::table::{self, Subject};
 
-/// Part of [`GRACE_S`] in which a UDP flow between two client ports counts as begun by the
-/// container, in seconds. It is short, because new clients of a server at such a port get no answer
-/// meanwhile.
+/// Initial part of [`GRACE_S`], in seconds, during which an unknown UDP flow between two ephemeral ports is assumed
+/// to have been started by the container. It is short because a server on an ephemeral port cannot answer new
+/// clients meanwhile.
 const SHORT_GRACE_S: u32 = 3;
 
 /// Returns whether a packet belongs to an allowed connection, although the rules would not let it
@@ -54,8 +54,8 @@ fn is_reply(ctx: &TcContext, scratch: &mut Scratch) -> bool {
         if is_reset {
             return table::has(scratch, Subject::Packet, Egress);
         }
-        // Otherwise the next packet from the other end would begin this forbidden conversation
-        // anew.
+        // If the container probably started this forbidden conversation, record that. Otherwise the next packet from
+        // the other end would count as a request, and revive the conversation.
         if guess_origin(scratch) == Some(Egress) {
             table::add(scratch, Subject::Packet, Egress);
         }
@@ -70,7 +70,8 @@ fn is_reply(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     ) {
         Socket::Connected if is_tcp => true,
         Socket::Connecting if is_allowed => true,
-        // The UDP flow is older than the port's rules, or was pushed out of the table.
+        // A connected UDP socket without a table entry means that the flow predates the port's rules, or was evicted.
+        // Accept it, unless the table shows that the other end started the flow.
         Socket::Connected => !table::has(scratch, Subject::Packet, Ingress),
         _ => is_tcp && table::renew(scratch, Egress),
     }
@@ -88,7 +89,7 @@ fn quotes_known_flow(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     let has_arrived = table::has(scratch, Subject::Related, Ingress);
     match error.direction {
         Egress => has_arrived && quoted.flow.remote == error.flow.remote,
-        // Any router on the way may send the error.
+        // Don't check the sender of an incoming error, because any router on the path may send one.
         Ingress => {
             has_arrived
                 || table::has(scratch, Subject::Related, Egress)
@@ -106,7 +107,8 @@ pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
     let direction = scratch.packet.direction;
     let kind = scratch.packet.kind;
     let has_egress_rules = rules::rule_set(scratch, Egress) != PortRules::OPEN;
-    // Under egress rules, the request has made the entry.
+    // A SYN-ACK from the container may need a table entry. With egress rules, the incoming SYN has already created
+    // one.
     let is_acceptance = kind == PacketKind::SynAck && direction == Egress && !has_egress_rules;
     if !(is_acceptance
         || matches!(
@@ -120,8 +122,8 @@ pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
 
     let is_tcp = scratch.packet.has_protocol(TCP);
     if is_tcp && !(direction == Ingress && has_egress_rules) {
-        // A socket that seems to belong to the flow may not be its real one, so its entries end in
-        // any case.
+        // Let the flow's table entries expire on FIN or RST even if a socket is found below, because that socket may
+        // not be the one that the flow really uses.
         if scratch.packet.has_fin || kind == PacketKind::Reset {
             table::renew(scratch, Ingress);
             table::renew(scratch, Egress);
@@ -138,8 +140,8 @@ pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
         }
     }
 
-    // The container translates the port, as for a sidecar, so its sockets will not show who has
-    // begun the flow.
+    // The container accepted a connection without a matching socket, so it redirects the port internally, as for a
+    // sidecar. Its sockets won't show who started the flow, so record that in the table.
     if is_acceptance {
         return table::add(scratch, Subject::Packet, Ingress);
     }
@@ -154,16 +156,16 @@ pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
         return;
     }
 
-    // A TCP connection whose entry was pushed out gets a new one, unless the container seems to
-    // have opened it.
+    // The flow has no entry, so create one. For TCP that means that its entry was evicted; skip it if the port
+    // numbers suggest that the container opened the connection.
     if !(is_tcp && direction == Ingress && client_ports(scratch) == (true, false)) {
         let origin = guess_origin(scratch).unwrap_or(direction);
         table::add(scratch, Subject::Packet, origin);
     }
 }
 
-/// Returns the direction in which an unknown UDP flow has begun, if it may be older than the port's
-/// rules. Taking a reply for a request would let a conversation go on that the rules forbid.
+/// Guesses the direction in which an unknown UDP flow began, during the grace period in which it may predate the
+/// port's rules. Mistaking a reply for a request would let a forbidden conversation continue.
 #[inline(never)]
 fn guess_origin(scratch: &Scratch) -> Option<Direction> {
     let now = now_s();
@@ -186,7 +188,7 @@ fn guess_origin(scratch: &Scratch) -> Option<Direction> {
     }
 }
 
-/// Returns whether the local and the remote port are among those that Linux gives to clients.
+/// Returns whether the local port and the remote port are in Linux's ephemeral range.
 #[inline(always)]
 fn client_ports(scratch: &Scratch) -> (bool, bool) {
     let is_client = |port| u16::from_be(port) >= FIRST_CLIENT_PORT;

@@ -13,7 +13,7 @@ use weave_common::policy::{
 
 use super::parse::Packet;
 
-/// Flag of maps that take memory only for the entries that they have.
+/// Map flag that allocates memory for entries on demand, instead of preallocating all of them.
 const ON_DEMAND: usize = BPF_F_NO_PREALLOC as usize;
 
 #[btf_map]
@@ -42,8 +42,8 @@ pub static POLICY_ADDRS: LpmTrie<AddressKey, AddressIdentity, { 2 * MAX_ADDRESSE
 #[btf_map]
 pub static POLICY_RULES: LpmTrie<RuleKey, Verdict, { 2 * MAX_RULES as usize }> = LpmTrie::new();
 
-/// Egress verdicts that take the place of a denial, because the container has resolved an allowed
-/// name to the address.
+/// Egress verdicts that override a denial by address, because the container got that address by resolving an
+/// allowed domain name.
 #[btf_map]
 pub static POLICY_NAMED: LpmTrie<NamedKey, Verdict, MAX_NAMES> = LpmTrie::new();
 
@@ -52,8 +52,8 @@ pub static POLICY_NAMED: LpmTrie<NamedKey, Verdict, MAX_NAMES> = LpmTrie::new();
 #[btf_map]
 pub static POLICY_NAMES: LpmTrie<NameKey, ResolvedName, MAX_NAMES> = LpmTrie::new();
 
-/// Tables of flows of all ports. Each table limits its own size. The map is a trie, because a hash
-/// map would take memory for the largest number of entries. Linux 5.10 refuses a map that could
+/// Flow tables of all ports, each of which limits its own size. This is a trie because a hash map would allocate
+/// buckets for the maximum number of entries. The capacity is capped because Linux 5.10 refuses a map that could
 /// reach 4 GiB.
 #[btf_map]
 pub static POLICY_TRACKED: LpmTrie<FlowSetKey, FlowSet, { 1 << 22 }> = LpmTrie::new();
@@ -77,7 +77,7 @@ pub static POLICY_EVENTS: RingBuf<Denial, { DENIAL_RING_SIZE as usize }> = RingB
 #[btf_map]
 pub static POLICY_JOBS: PerCpuArray<Scratch, 2> = PerCpuArray::new();
 
-/// Number of groups of ports that each have their own limit of samples.
+/// Number of groups into which ports are divided for rate-limiting the reports of denials.
 pub const SAMPLE_GROUPS: usize = 64;
 
 /// Number of denials that have been reported in one second.
@@ -96,7 +96,7 @@ pub struct Scratch {
     pub denial: Denial,
     /// Argument of the search for a socket: `struct bpf_sock_tuple`.
     pub tuple: [u64; 5],
-    /// Stays zero.
+    /// All-zero value for inserting new sets into `POLICY_TRACKED`. It is never written.
     pub empty_set: FlowSet,
     pub settings: Settings,
     pub host: HostSettings,
@@ -119,7 +119,7 @@ pub struct Scratch {
 }
 
 impl Scratch {
-    /// Returns the bank (0 or 1) that was in use when the packet arrived. The maps hold two copies
+    /// Returns the bank (0 or 1) that was in use when the packet arrived. The maps contain two copies
     /// of the rules, so that the daemon can change one while the other is in use.
     #[inline(always)]
     pub fn bank(&self) -> u32 {
@@ -137,6 +137,6 @@ impl Scratch {
 /// Returns the kernel's monotonic clock, in seconds.
 #[inline(always)]
 pub fn now_s() -> u32 {
-    // SAFETY: plain helper call.
+    // SAFETY: the verifier checks the arguments of this BPF helper.
     (unsafe { bpf_ktime_get_ns() } / 1_000_000_000) as u32
 }

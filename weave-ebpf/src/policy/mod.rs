@@ -1,8 +1,8 @@
 //! Network policy: decides whether a packet may enter or leave a container (control.md 6).
 //!
 //! A packet passes if the rules allow a connection in its direction, or if it is a reply in a
-//! connection that the rules allow in the opposite direction. A table of flows, or for incoming
-//! packets the container's own sockets, prove that such a connection exists.
+//! connection that the rules allow in the opposite direction. The evidence for such a connection is an entry in
+//! the flow table or, for incoming packets, one of the container's own sockets.
 #![expect(
     clippy::needless_borrows_for_generic_args,
     reason = "a copy of a key would need the stack"
@@ -33,7 +33,8 @@ use maps::{POLICY, POLICY_HOST, POLICY_JOBS, POLICY_PORTS, Scratch};
 use parse::PacketKind;
 pub use translated::{Exit, may_leave};
 
-/// Interface on which `BPF_PROG_TEST_RUN` places packets. The programs are never attached to it.
+/// Index of the loopback interface, on which `BPF_PROG_TEST_RUN` places packets. The programs are never attached
+/// to it, so it identifies a test run.
 const LOOPBACK: u32 = 1;
 
 // Flags of `policy_verdict`.
@@ -68,8 +69,8 @@ pub fn is_enabled() -> bool {
 pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     let skb = ctx.skb.skb;
     let is_test = ifindex(ctx) == LOOPBACK;
-    // SAFETY: reads fields of the context. Volatile, as the verifier refuses a choice between their
-    // addresses.
+    // SAFETY: the context pointer is valid while the program runs. The reads are volatile so that the compiler
+    // doesn't select between the fields' addresses, which the verifier refuses.
     let (test, arrived_at, priority) = unsafe {
         let input = |at: usize| (&raw const (*skb).cb[at]).read_volatile();
         (
@@ -83,8 +84,8 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     };
     let (port, mut flags) = if is_test { test } else { (ifindex(ctx), 0) };
 
-    // The daemon records existing flows before it switches the first rules on, so such a run needs
-    // no settings.
+    // The daemon uses test runs with `REMEMBER` to record existing flows before it enables the first rules, so let
+    // those proceed without settings.
     let Some(settings) = settings().or((flags & REMEMBER != 0).then_some(0)) else {
         return NEXT;
     };
@@ -108,8 +109,9 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     {
         flags |= TRUSTED;
     }
-    // Neither the source address nor a missing ingress interface shows that this host has sent a
-    // packet: masquerading and reassembly give both to the packets of others.
+    // Trust only packets that the firewall has marked as this host's, or that come from the container itself. The
+    // host's source address or a missing ingress interface proves nothing, because masquerading and reassembly give
+    // those to other senders' packets too.
     if direction == Direction::Ingress && (priority == mark::TRUSTED || arrived_at == port) {
         flags |= TRUSTED;
     }
@@ -140,12 +142,12 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     if action == Verdict::DENY { DROP } else { NEXT }
 }
 
-/// PacketKind of a container's port.
+/// Kind of a container's port.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
     /// Port of the weave bridge, or of a container with unknown labels.
     Primary,
-    /// See [`PortRules::is_secondary`].
+    /// Host end of an interface that another program gave the container; see [`PortRules::is_secondary`].
     Secondary,
     /// Secondary port without rules, which works as it does without weave.
     OpenSecondary,
@@ -171,8 +173,8 @@ fn role(settings: u64, ifindex: u32) -> Role {
     }
 }
 
-/// Returns whether the frame has forged source addresses. The rules of other containers identify
-/// the sender by them.
+/// Returns whether the frame has forged source addresses. This must be checked, because other containers' rules
+/// identify the sender by those addresses.
 #[inline(never)]
 fn is_spoofed(ctx: &TcContext, port: u32) -> bool {
     let Some(eth) = eth(ctx) else { return true };
@@ -190,7 +192,7 @@ fn settings() -> Option<u64> {
 
 #[inline(always)]
 fn verdict(ctx: &TcContext, settings: u64, port: u32, flags: u32) -> Verdict {
-    // SAFETY: a call within BPF, with the context of this program.
+    // SAFETY: the pointer passed is the context of the running program.
     bytemuck::cast(unsafe { policy_verdict(ctx.skb.skb, settings, port, flags) })
 }
 
@@ -207,7 +209,7 @@ unsafe extern "C" fn policy_verdict(
     port: u32,
     flags: u32,
 ) -> u64 {
-    // Real packets can interrupt a test run, which therefore has memory of its own.
+    // Real packets can interrupt a test run on the same CPU, so test runs use separate working memory.
     let job = u32::from(flags & TEST != 0);
     let Some(scratch) = POLICY_JOBS.get_ptr_mut(job) else {
         return bytemuck::cast(Verdict::CLOSED);
@@ -245,7 +247,8 @@ fn set_verdict(ctx: &TcContext, scratch: &mut Scratch, only_remembers: bool) {
         return;
     }
 
-    // SAFETY: the entry consists of integers. A plain copy would become a loop over single bytes.
+    // SAFETY: the entry consists of integers. The read is volatile because a plain copy would compile to a loop over
+    // single bytes.
     if let Some(host) = POLICY_HOST
         .get_ptr(0)
         .map(|host| unsafe { host.read_volatile() })
@@ -258,7 +261,7 @@ fn set_verdict(ctx: &TcContext, scratch: &mut Scratch, only_remembers: bool) {
     }
 
     let is_final = evaluate(ctx, scratch);
-    // Don't report an audited packet again if the sender's port has already judged it.
+    // Don't report an audited packet again if the sender's port has already checked it.
     let is_reported = scratch.verdict.action == Verdict::AUDIT
         && scratch.is_leaving
         && priority(ctx) != mark::DEFERRED;
@@ -271,8 +274,8 @@ fn set_verdict(ctx: &TcContext, scratch: &mut Scratch, only_remembers: bool) {
     }
 }
 
-/// Denies a [`PacketKind::Membership`] message from a port that is, or may be, a sandbox's. The
-/// kernel of every container sends such messages, so the denial is only counted.
+/// Denies a [`PacketKind::Membership`] message from a port that belongs, or may belong, to a sandbox. Every
+/// container's kernel sends such messages, so the denial is counted but not reported.
 #[inline(always)]
 fn judge_membership(scratch: &mut Scratch) {
     let key = PortKey {
@@ -291,7 +294,7 @@ fn judge_membership(scratch: &mut Scratch) {
     }
 }
 
-/// Sets `scratch.verdict`. Returns whether it also holds for the next packets of the flow.
+/// Sets `scratch.verdict`. Returns whether it also applies to the flow's next packets, and so may be cached.
 #[inline(always)]
 fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     if scratch.settings.flags & Settings::CLOSE_UNKNOWN != 0 && is_misaddressed(scratch) {
@@ -303,8 +306,8 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
         bank: scratch.bank(),
         ifindex: scratch.packet.flow.ifindex,
     };
-    // SAFETY: the daemon does not change the bank in use. A plain copy would become a loop over
-    // single bytes.
+    // SAFETY: the daemon does not change the bank in use. The read is volatile because a plain copy would compile to
+    // a loop over single bytes.
     match POLICY_PORTS
         .get_ptr(key)
         .map(|port| unsafe { port.read_volatile() })
@@ -354,8 +357,9 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     !is_deferred
 }
 
-/// Returns whether an incoming packet has the address of a secondary port, but has not come through
-/// that port. Docker's bridges check no addresses, and Docker reuses them while the daemon is away.
+/// Returns whether an incoming packet has the source address of a secondary port, but didn't come from that port.
+/// This can happen because Docker's bridges don't validate addresses, and Docker reuses them while the daemon is
+/// down.
 #[inline(never)]
 fn has_borrowed_address(ctx: &TcContext, scratch: &Scratch) -> bool {
     let packet = &scratch.packet;
@@ -380,9 +384,9 @@ fn has_address(port: u32, source: &PortSources, address: [u64; 2], is_ipv6: bool
     }
 }
 
-/// Returns whether a unicast frame for a container has a destination that is not one of its IP
-/// addresses. The sender's rules were checked for that destination, but the container would accept
-/// a broadcast address, or that of another of its interfaces.
+/// Returns whether a unicast frame for a container has a destination IP address that isn't the container's. That
+/// could bypass the sender's rules: they were checked for that destination, yet the container would accept a
+/// broadcast address or the address of one of its other interfaces.
 #[inline(never)]
 fn is_misaddressed(scratch: &Scratch) -> bool {
     let packet = &scratch.packet;
@@ -393,8 +397,8 @@ fn is_misaddressed(scratch: &Scratch) -> bool {
         return false;
     }
 
-    // A real frame may have a chosen MAC address by now (`substitute.rs`). The daemon's test runs
-    // have that of the host.
+    // Check every real unicast frame, whose MAC address may have been rewritten by now (`substitute.rs`). Check a test
+    // run only if it has the container's MAC address, since the daemon's test packets have the host's.
     let is_real_unicast = scratch.job == 0 && !scratch.is_flooded();
     let Some(own) = source(packet.flow.ifindex)
         .filter(|own| is_real_unicast || mac_word(own.mac) == scratch.to_mac)

@@ -33,7 +33,7 @@ pub fn denial(scratch: &mut Scratch) {
     count(scratch.verdict.rule);
 
     let packet = &scratch.packet;
-    // Only attempts to connect are of interest, not the remains of connections.
+    // Report only attempts to connect, and not stray packets of earlier connections.
     if packet.kind != PacketKind::Request
         && (packet.kind != PacketKind::Data || packet.has_protocol(TCP))
     {
@@ -61,7 +61,7 @@ pub fn denial(scratch: &mut Scratch) {
         scratch.denial.flow = packet.flow;
         scratch.denial.verdict = scratch.verdict;
         scratch.denial.direction = packet.direction as u64;
-        // The ring buffer is full only while no daemon runs.
+        // Ignore a full ring buffer, which happens only while no daemon is running.
         let _ = POLICY_EVENTS.output(&scratch.denial, 0);
     }
 }

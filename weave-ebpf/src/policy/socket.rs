@@ -17,8 +17,8 @@ pub enum Socket {
     Missing,
     /// A TCP listener, or a UDP socket that receives from anybody.
     Listening,
-    /// A TCP socket that has received nothing from the other end. Any process can have one, for any
-    /// address.
+    /// A TCP socket that has received nothing from the other end yet. It proves little, because any process can create
+    /// one for any address.
     Connecting,
     Connected,
 }
@@ -63,14 +63,13 @@ pub fn find(ctx: &TcContext, packet: &Packet, netns_id: i32, tuple: &mut [u64; 5
     }
 }
 
-// The two protocols have a function each, as the verifier lets one instruction read only one type
-// of socket.
+// TCP and UDP have separate functions, because the verifier lets each instruction read only one type of socket.
 
 /// # Safety
-/// As [`take_state`].
+/// `socket` must be the result of a socket lookup, and must not be used afterwards.
 #[inline(never)]
 unsafe fn tcp(socket: *mut bpf_sock) -> Socket {
-    // SAFETY: guaranteed by the caller.
+    // SAFETY: the caller passes the result of a lookup, and doesn't use it again.
     match unsafe { take_state(socket) } {
         None => Socket::Missing,
         Some(BPF_TCP_LISTEN) => Socket::Listening,
@@ -80,10 +79,10 @@ unsafe fn tcp(socket: *mut bpf_sock) -> Socket {
 }
 
 /// # Safety
-/// As [`take_state`].
+/// `socket` must be the result of a socket lookup, and must not be used afterwards.
 #[inline(always)]
 unsafe fn udp(socket: *mut bpf_sock) -> Socket {
-    // SAFETY: guaranteed by the caller.
+    // SAFETY: the caller passes the result of a lookup, and doesn't use it again.
     match unsafe { take_state(socket) } {
         None => Socket::Missing,
         Some(BPF_TCP_CLOSE) => Socket::Listening,
@@ -97,7 +96,7 @@ unsafe fn udp(socket: *mut bpf_sock) -> Socket {
 /// `socket` is the result of a socket lookup, and is not used afterwards.
 #[inline(always)]
 unsafe fn take_state(socket: *mut bpf_sock) -> Option<u32> {
-    // SAFETY: guaranteed by the caller.
+    // SAFETY: a lookup returns null or a valid socket, which the caller doesn't use again.
     unsafe {
         let state = socket.as_ref()?.state;
         bpf_sk_release(socket.cast());

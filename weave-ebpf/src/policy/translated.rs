@@ -1,9 +1,8 @@
 //! Egress rules on a host that translates destinations ([`Settings::AFTER_NAT`], control.md 6.6).
 //!
-//! A frame for the gateway passes its sender's port unjudged. br_netfilter translates it inside the
-//! bridge, and it is judged where it leaves the bridge: at another port, or on its way up to the
-//! host. Its source MAC address identifies the sender. No firewall rule takes part, so a missing
-//! rule cannot let a frame through.
+//! A frame for the gateway passes its sender's port unchecked. br_netfilter translates it inside the bridge, and the
+//! rules are applied where it leaves the bridge: at another port, or on its way up to the host. Its source MAC
+//! address identifies the sender. No firewall rule is involved, so a missing rule cannot let a frame through.
 
 use aya_ebpf::programs::TcContext;
 use weave_common::policy::Direction::Egress;
@@ -14,7 +13,7 @@ use super::parse::PacketKind;
 use super::{EGRESS, LEAVING, rules, settings, verdict};
 use crate::packet::{eth, is_group, priority, set_priority};
 
-/// Returns whether the egress rules wait until the packet at this port has been translated.
+/// Returns whether checking the egress rules must be postponed until the packet has been translated.
 #[inline(never)]
 pub fn is_deferred(ctx: &TcContext, scratch: &Scratch) -> bool {
     scratch.settings.flags & Settings::AFTER_NAT != 0
@@ -26,8 +25,8 @@ pub fn is_deferred(ctx: &TcContext, scratch: &Scratch) -> bool {
         && eth(ctx).and_then(|eth| sender(eth.src_addr)) == Some(scratch.packet.flow.ifindex)
 }
 
-/// Marks a packet for the gateway. Replies are recognised at the port, because the table has their
-/// flow as the container sees it.
+/// Marks a packet for the gateway as either checked or deferred. Replies must be recognised here at the port, because
+/// the flow table has their addresses as they are before translation.
 #[inline(always)]
 pub fn mark(ctx: &TcContext, scratch: &Scratch, is_reply: bool) {
     let is_checked = is_reply && scratch.packet.kind != PacketKind::Fragment;
@@ -54,11 +53,11 @@ fn sender(mac: [u8; 6]) -> Option<u32> {
 pub enum Exit {
     /// Interface with this index.
     Interface(u32),
-    /// The host's stack. IPVS may translate the packet there, so it is marked to be judged again.
+    /// The host's stack. IPVS may translate the packet there, so it is marked to be checked again.
     Host,
 }
 
-/// Returns whether the egress rules of its sender let a frame pass an exit.
+/// Returns whether the egress rules of a frame's sender allow it to leave through `exit`.
 #[inline(always)]
 pub fn may_leave(ctx: &TcContext, exit: Exit) -> bool {
     let Some(settings) = settings() else {
@@ -88,7 +87,7 @@ pub fn may_leave(ctx: &TcContext, exit: Exit) -> bool {
 fn unjudged_sender(ctx: &TcContext) -> Option<u32> {
     match priority(ctx) {
         mark::CHECKED | mark::ANSWER | mark::TRACKED => None,
-        // A translation gives a frame a unicast address.
+        // Ignore frames to a group address, because a translated frame always has a unicast destination.
         other => mark::sender(other)
             .or_else(|| sender(eth(ctx).filter(|eth| !is_group(eth.dst_addr))?.src_addr)),
     }

@@ -1,4 +1,5 @@
-//! Advice on how to start weave. It never leads to a cluster that everyone can join.
+//! Hints that tell the user how to start weave. They never suggest a command that would create a
+//! cluster without authentication.
 
 use std::io::ErrorKind;
 
@@ -19,12 +20,13 @@ fn has_saved_file(directory: &std::path::Path) -> bool {
         Ok(entries) => entries
             .flatten()
             .any(|entry| presence::is_saved_file(&entry.path())),
-        // Only root can look into the data directory that a daemon has made.
+        // The daemon creates its data directory for root only, so a denied read suggests that it
+        // has run.
         Err(error) => error.kind() == ErrorKind::PermissionDenied,
     }
 }
 
-/// Returns a sentence for a host on which no daemon runs.
+/// Returns a hint on how to start the daemon, depending on whether this host was set up before.
 pub fn how_to_start() -> &'static str {
     if is_set_up(&crate::Env::from_process().paths) {
         "Start it as last time with 'weave launch --resume'."

@@ -1,8 +1,11 @@
 //! HTTP client for the daemon's control interface, over TCP or a Unix socket (cli.md 1.2).
 //!
-//! Any user can listen on a free TCP port. The client therefore prefers the daemon's Unix socket,
-//! sends secrets nowhere else, and sends nothing to a server on this host before the kernel has
-//! confirmed that root runs it.
+//! `DaemonClient` sends requests, waits for a daemon that is still starting, and turns errors into
+//! messages for the user.
+//!
+//! Any user can listen on a free TCP port and pose as the daemon. The client therefore prefers the
+//! daemon's Unix socket, never sends secrets over TCP, and only talks to a local server after the
+//! kernel has confirmed that it runs as root.
 
 use std::io;
 use std::io::ErrorKind::{ConnectionRefused, NotFound};
@@ -30,8 +33,8 @@ use weave_http::{CONTROL_SOCKET, Caller};
 
 /// Time limit for connecting. There is none for the response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// First interval between checks whether a local server has accepted the connection. It doubles up
-/// to [`START_POLL`], as a daemon accepts only at the end of its start.
+/// Initial interval between checks of whether a local server has accepted the connection. The
+/// daemon only accepts once it has finished starting, so the interval doubles up to [`START_POLL`].
 const ACCEPT_POLL: Duration = Duration::from_millis(5);
 /// Maximum wait for a running daemon that does not listen yet.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,15 +44,16 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 const START_POLL: Duration = Duration::from_millis(50);
 /// Maximum length of a response, in bytes.
 const BODY_LIMIT: usize = 64 * 1024 * 1024;
-/// Content types.
+// Content types of request bodies.
 const JSON: &str = "application/json";
 const FORM: &str = "application/x-www-form-urlencoded";
-/// Message for people if there is no daemon.
+/// Error message for interactive users when no daemon is running.
 pub const NOT_RUNNING: &str =
     "weave is not running on this host. 'weave status' says how to start it.";
 const UNKNOWN_ROUTE: &str = "The daemon does not know this request. 'weave version' shows whether it is Weave Net, or needs 'weave restart'.";
-/// Time after which a command says what it waits for: at a terminal, and in a script.
+/// Delay before a command at a terminal tells the user what it is waiting for.
 const MESSAGE_AFTER: Duration = Duration::from_secs(1);
+/// Like `MESSAGE_AFTER`, for commands that run in a script.
 const SCRIPT_MESSAGE_AFTER: Duration = Duration::from_secs(10);
 /// Exit status if the requested component of the daemon is disabled (HTTP status 404).
 pub const DISABLED: u8 = 4;
@@ -62,7 +66,8 @@ pub struct DaemonClient {
     waits_for_start: bool,
     /// Whether the request contains keys, tokens or passwords, and so must never use TCP.
     has_secrets: bool,
-    /// Whether the client follows a starting daemon that listens at another address.
+    /// Whether to switch to the daemon's actual address if it turns out to listen somewhere else.
+    /// This is false if the user has chosen the address.
     pub(super) follows_daemon: bool,
 }
 
@@ -99,7 +104,8 @@ pub enum RequestError {
 }
 
 impl RequestError {
-    /// Exit status that `curl` gives for this error, as Weave Net's shell script did.
+    /// Returns the exit status that `curl` uses for this error. Weave Net's shell script called
+    /// `curl`, so existing scripts expect these values.
     #[must_use]
     pub fn code(&self) -> u8 {
         match self {
@@ -111,9 +117,9 @@ impl RequestError {
 }
 
 impl DaemonClient {
-    /// Creates a client. `address` is `host:port` or the path of a Unix socket, or a
-    /// comma-separated list of which the first is used; `run_dir` is where the lock shows whether a
-    /// daemon runs.
+    /// Creates a client. `address` is `host:port` or the path of a Unix socket. If it is a
+    /// comma-separated list, the first entry is used. `run_dir` contains the lock file that shows
+    /// whether a daemon is running.
     #[must_use]
     pub fn new(address: &str, run_dir: &Path) -> Self {
         let address = address
@@ -167,7 +173,7 @@ impl DaemonClient {
         };
 
         parsed.map_err(|error| {
-            // A later daemon may have further error codes.
+            // A newer daemon may send an error code that we don't know. Fall back to its message.
             let body: serde_json::Value = reply.body.parse().unwrap_or_default();
             match body["message"].as_str() {
                 Some(message) => Failure::error(message),
@@ -191,7 +197,7 @@ impl DaemonClient {
         }
     }
 
-    /// Sends a request to a route of Weave Net; `form` becomes the body.
+    /// Sends a request to Weave Net's legacy HTTP API, with `form` as the URL-encoded body.
     ///
     /// # Errors
     /// If no response arrives, or a process other than the daemon listens.
@@ -199,9 +205,11 @@ impl DaemonClient {
         self.request_accepting(method, path, form, None).await
     }
 
-    /// Sends a request with an `Accept` header. Waits for a daemon that starts, or that restarts
-    /// because another host has its name, so that systemd units and scripts can attach containers
-    /// at boot without checking first.
+    /// Sends a request with an `Accept` header.
+    ///
+    /// If the daemon is still starting, or is restarting because its peer name collides with
+    /// another host's, this waits for it. That lets systemd units and scripts attach containers at
+    /// boot without polling first.
     ///
     /// # Errors
     /// If no response arrives, or a process other than the daemon listens.
@@ -260,13 +268,14 @@ impl DaemonClient {
         }
     }
 
-    /// Address at which the running daemon listens, if it differs from this client's; empty if the
-    /// daemon has no control interface.
+    /// Returns the address at which the running daemon listens, if it differs from this client's.
+    /// The string is empty if the daemon was launched without a control interface.
     fn other_address(&self) -> Option<String> {
         DaemonLock::holder(&self.run_dir)?;
         let listens = LaunchedOptions::read(&self.run_dir)?.http_addr?;
 
-        // Only ports are compared: the daemon may be bound to all addresses, and may be restarting.
+        // Compare only the ports, because the daemon may be bound to the wildcard address. A daemon
+        // that refuses connections at the right port is probably just restarting.
         let is_socket =
             !listens.is_empty() && Path::new(&self.address) == self.run_dir.join(CONTROL_SOCKET);
         let is_same = is_socket
@@ -283,16 +292,16 @@ impl DaemonClient {
         body: Option<Body>,
         accept: Accept,
     ) -> Response {
-        let fail = |reason: String| RequestError::Answer {
-            address: self.address.clone(),
-            reason,
-        };
         let stream = self.connect().await?;
 
         let (body, kind) = body.unzip();
         let mut request = Request::new(Full::new(body.unwrap_or_default()));
-        *request.method_mut() = method.parse().map_err(|_| fail("bad method".to_owned()))?;
-        *request.uri_mut() = path.parse().map_err(|e| fail(format!("bad path: {e}")))?;
+        *request.method_mut() = method
+            .parse()
+            .map_err(|_| self.no_answer("bad method".to_owned()))?;
+        *request.uri_mut() = path
+            .parse()
+            .map_err(|e| self.no_answer(format!("bad path: {e}")))?;
 
         let headers = request.headers_mut();
         headers.insert(HOST, HeaderValue::from_static("weave"));
@@ -317,10 +326,18 @@ impl DaemonClient {
             })
         };
         let reply: Result<_, http::TransportError> = exchange.await;
-        reply.map_err(|e| fail(e.to_string()))
+        reply.map_err(|e| self.no_answer(e.to_string()))
     }
 
-    /// Connects to the daemon, and verifies who answers.
+    /// Returns the error for a request that was not answered.
+    fn no_answer(&self, reason: String) -> RequestError {
+        RequestError::Answer {
+            address: self.address.clone(),
+            reason,
+        }
+    }
+
+    /// Connects to the daemon, and checks that a local server runs as root.
     async fn connect(&self) -> Result<Box<dyn Stream>, RequestError> {
         if self.address.starts_with('/') {
             return verify(&self.address, connect_unix(&self.address).await);
@@ -343,7 +360,8 @@ impl DaemonClient {
             && DaemonLock::holder(&self.run_dir).is_none()
             && STANDBY.pid(&self.run_dir).is_some()
         {
-            // The standby process keeps the port open for the next daemon.
+            // No daemon runs, but the standby process keeps the port open for the next one. A
+            // connection would hang, so report it as refused.
             Err(io::Error::from_raw_os_error(libc::ECONNREFUSED))
         } else {
             connect_tcp(&self.address).await
@@ -351,8 +369,8 @@ impl DaemonClient {
         verify(&self.address, connected)
     }
 
-    /// Returns whether the address means the daemon of the run directory, as opposed to one that
-    /// the user has named.
+    /// Returns whether the address refers to the local daemon that uses our run directory, rather
+    /// than to another daemon that the user has chosen.
     fn is_for_own_daemon(&self) -> bool {
         let listens = LaunchedOptions::read(&self.run_dir).and_then(|launched| launched.http_addr);
         self.follows_daemon
@@ -386,8 +404,8 @@ impl DaemonClient {
         }
     }
 
-    /// Runs a request that may have to wait for addresses. Says why it waits, and ends with that
-    /// reason after `limit`.
+    /// Runs a request that may block until the daemon can allocate addresses. Meanwhile, tells the
+    /// user why the daemon is waiting, and fails with that reason once `limit` has passed.
     ///
     /// # Errors
     /// If the request fails, or `limit` passes.
@@ -397,7 +415,7 @@ impl DaemonClient {
         request: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         let started = Instant::now();
-        let mut said = String::new();
+        let mut printed_reason = String::new();
         let explain = async {
             loop {
                 tokio::time::sleep(MESSAGE_AFTER).await;
@@ -417,9 +435,9 @@ impl DaemonClient {
                     );
                 }
 
-                if reason != said {
+                if reason != printed_reason {
                     super::note(&format!("Waiting for an address: {reason}"));
-                    said = reason;
+                    printed_reason = reason;
                 }
             }
         };
@@ -448,7 +466,8 @@ impl DaemonClient {
         serde_json::from_str(&text).map_err(|e| failure!("cannot read the daemon's report: {e}"))
     }
 
-    /// Maps a response to the result of the command by the table of cli.md 1.2.
+    /// Converts a response into the result of a command: the body for a 2xx status, and otherwise a
+    /// failure with the exit status that scripts expect (cli.md 1.2).
     ///
     /// # Errors
     /// If no response arrives, or its status is not 2xx.
@@ -461,7 +480,7 @@ impl DaemonClient {
         }
     }
 
-    /// Returns the message about a request that has got no response.
+    /// Explains why a request received no response, and what the user can do about it.
     fn explain(&self, e: &RequestError) -> String {
         match DaemonLock::holder(&self.run_dir) {
             _ if matches!(e, RequestError::Impostor { .. }) => e.to_string(),
@@ -494,9 +513,10 @@ fn port_of(address: &str) -> Option<&str> {
     address.trim().rsplit(':').next()
 }
 
-/// A connection, and the owner of its other end.
+/// Result of connecting: the stream, and the user who runs the server.
 type Connected = io::Result<(Box<dyn Stream>, Caller)>;
 
+/// Returns the stream, unless the server is a local process of an unprivileged user.
 fn verify(address: &str, connected: Connected) -> Result<Box<dyn Stream>, RequestError> {
     let address = address.to_owned();
     match connected {
@@ -513,12 +533,11 @@ async fn connect_unix(path: &str) -> Connected {
 }
 
 async fn connect_tcp(address: &str) -> Connected {
-    let timed_out = |text| io::Error::new(io::ErrorKind::TimedOut, text);
     let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
     let stream = connected.map_err(|_| timed_out("no connection within 3 seconds"))??;
 
     let remote = stream.peer_addr()?;
-    // Only an address of this host can be bound.
+    // Find out whether the server is local by binding to its address, which fails for remote ones.
     let is_local = std::net::UdpSocket::bind((remote.ip().to_canonical(), 0)).is_ok()
         || remote.ip() == stream.local_addr()?.ip();
 
@@ -534,7 +553,7 @@ async fn connect_tcp(address: &str) -> Connected {
             return Err(timed_out("the connection is not accepted"));
         }
 
-        // The daemon never speaks first, so this means that the connection was closed.
+        // The daemon never sends first, so a readable socket means that the connection was closed.
         if tokio::time::timeout(pause, stream.peek(&mut [0]))
             .await
             .is_ok()
@@ -546,6 +565,10 @@ async fn connect_tcp(address: &str) -> Connected {
     }
 }
 
+fn timed_out(text: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, text)
+}
+
 /// Returns whether the answer could come from a daemon that does not listen yet or is restarting.
 fn is_starting(answer: &Response) -> bool {
     match answer {
@@ -553,7 +576,7 @@ fn is_starting(answer: &Response) -> bool {
             matches!(source.kind(), ConnectionRefused | NotFound)
         }
         Ok(reply) => reply.status == 503 && reply.asks_for_retry,
-        // The daemon may be about to open its Unix socket.
+        // Root retries, because the real daemon may be about to open its Unix socket.
         Err(RequestError::Impostor { .. }) => nix::unistd::geteuid().is_root(),
         Err(RequestError::Answer { .. }) => false,
     }

@@ -1,4 +1,8 @@
 //! Settings from environment variables (cli.md 2).
+//!
+//! `Env` is read once at startup and passed to every command. It says where the daemon and its
+//! files are, and creates the client for it. `DockerEnv` is the part that describes how Docker's
+//! client reaches its engine.
 
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStringExt as _;
@@ -20,8 +24,8 @@ const BRIDGE: &str = "weave";
 /// Environment variable with the cluster's password.
 pub const PASSWORD: &str = "WEAVE_PASSWORD";
 
-/// Environment variables of Weave Net that no longer have any effect, and the reason that is
-/// printed.
+/// Environment variables of Weave Net that weave ignores, each with the explanation that is printed
+/// if it is set.
 const WITHOUT_EFFECT: [(&str, &str); 2] = [
     (
         "WEAVE_DOCKER_ARGS",
@@ -49,9 +53,9 @@ pub struct Env {
     /// `DOCKER_HOST`.
     pub docker_host: Option<String>,
     pub docker: DockerEnv,
-    /// `DNS_ADDRESS`: address of WeaveDNS, instead of the one that the daemon reports.
+    /// `DNS_ADDRESS`: overrides the address of WeaveDNS that the daemon reports.
     pub dns_address: Option<String>,
-    /// `DNS_DOMAIN`: domain of WeaveDNS, instead of the one that the daemon reports.
+    /// `DNS_DOMAIN`: overrides the domain of WeaveDNS that the daemon reports.
     pub dns_domain: Option<String>,
     /// `DOCKER_BRIDGE`: Docker's bridge.
     pub docker_bridge: String,
@@ -85,7 +89,7 @@ pub struct DockerEnv {
     /// Address at which Docker's client reaches the engine: `-H` in `DOCKER_CLIENT_ARGS`,
     /// `DOCKER_CLIENT_HOST` or `DOCKER_HOST`.
     pub client: Option<String>,
-    /// `PROXY_HOST`: host in the printed addresses of the proxy.
+    /// `PROXY_HOST`: host name to use when printing the Docker proxy's addresses.
     pub given_proxy_host: Option<String>,
     /// `ORIG_DOCKER_HOST`: value of `DOCKER_HOST` before `weave env`; may be empty.
     pub original: Option<String>,
@@ -95,21 +99,24 @@ pub struct DockerEnv {
 
 impl DockerEnv {
     fn from_lookup(lookup: &impl Fn(&str) -> Option<String>) -> Self {
-        let set = |name: &str| lookup(name).filter(|v| !v.is_empty());
-        let words = set("DOCKER_CLIENT_ARGS").unwrap_or_default();
+        let variables = Variables(lookup);
+        let words = variables.or("DOCKER_CLIENT_ARGS", "");
         let host_from_args = option(&words, "-H", "--host");
         let client = host_from_args
             .clone()
-            .or_else(|| set("DOCKER_CLIENT_HOST").or_else(|| set("DOCKER_HOST")));
-        let home = || PathBuf::from(set("HOME").unwrap_or_else(|| "/".to_owned())).join(".docker");
+            .or_else(|| variables.get("DOCKER_CLIENT_HOST"))
+            .or_else(|| variables.get("DOCKER_HOST"));
 
         Self {
             host_from_args,
             context_from_args: option(&words, "-c", "--context"),
-            context: set("DOCKER_CONTEXT"),
-            config_dir: set("DOCKER_CONFIG").map_or_else(home, PathBuf::from),
+            context: variables.get("DOCKER_CONTEXT"),
+            config_dir: match variables.get("DOCKER_CONFIG") {
+                Some(directory) => PathBuf::from(directory),
+                None => PathBuf::from(variables.or("HOME", "/")).join(".docker"),
+            },
             client,
-            given_proxy_host: set("PROXY_HOST"),
+            given_proxy_host: variables.get("PROXY_HOST"),
             original: lookup("ORIG_DOCKER_HOST"),
             cert_dir: tls::client_directory(lookup),
         }
@@ -122,7 +129,8 @@ impl DockerEnv {
         client.is_empty() || client.starts_with("unix://") || client.starts_with('/')
     }
 
-    /// Host at which clients reach a proxy that listens at all addresses.
+    /// Returns the host name that clients should use for a proxy that listens on the wildcard
+    /// address.
     #[must_use]
     pub fn proxy_host(&self) -> String {
         self.given_proxy_host
@@ -146,7 +154,25 @@ impl DockerEnv {
     }
 }
 
-/// Value of an environment variable of this process; an empty one counts as not set.
+/// Reads variables through a lookup function, and treats empty ones as unset.
+struct Variables<'a>(&'a dyn Fn(&str) -> Option<String>);
+
+impl Variables<'_> {
+    fn get(&self, name: &str) -> Option<String> {
+        (self.0)(name).filter(|value| !value.is_empty())
+    }
+
+    fn or(&self, name: &str, default: &str) -> String {
+        self.get(name).unwrap_or_else(|| default.to_owned())
+    }
+
+    /// Returns the variable, or else the default, as an absolute path.
+    fn path(&self, name: &str, default: &str) -> PathBuf {
+        absolute(Path::new(&self.or(name, default)))
+    }
+}
+
+/// Returns an environment variable of this process, or `None` if it is unset or empty.
 pub fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
@@ -174,7 +200,7 @@ impl Env {
     /// Reads the environment of this process.
     #[must_use]
     pub fn from_process() -> Self {
-        // The password may be any bytes, not only text.
+        // Read the password separately, because it need not be valid UTF-8.
         let password = std::env::var_os(PASSWORD).unwrap_or_default().into_vec();
         Self {
             password: Password::new(password),
@@ -186,45 +212,43 @@ impl Env {
     /// `WEAVE_STATUS_ADDR` and `ORIG_DOCKER_HOST`.
     #[must_use]
     pub fn from_lookup(lookup: impl Fn(&str) -> Option<String>) -> Self {
-        let set = |name: &str| lookup(name).filter(|v| !v.is_empty());
-        let or = |name: &str, default: &str| set(name).unwrap_or_else(|| default.to_owned());
-        let path = |name: &str, default: &str| absolute(Path::new(&or(name, default)));
-        let http_addr = or("WEAVE_HTTP_ADDR", HTTP_ADDR);
+        let variables = Variables(&lookup);
+        let http_addr = variables.or("WEAVE_HTTP_ADDR", HTTP_ADDR);
 
         Self {
             http_addr_is_custom: http_addr != HTTP_ADDR,
             http_addr,
-            config_file: path("WEAVE_CONFIG", weave_config::file::DEFAULT_PATH),
+            config_file: variables.path("WEAVE_CONFIG", weave_config::file::DEFAULT_PATH),
             variables: VARIABLES
                 .into_iter()
                 .filter_map(|(name, _)| Some((name, lookup(name)?)))
                 .collect(),
-            password: Password::new(or(PASSWORD, "").into_bytes()),
-            no_fastdp: set("WEAVE_NO_FASTDP").is_some(),
-            docker_host: set("DOCKER_HOST"),
+            password: Password::new(variables.or(PASSWORD, "").into_bytes()),
+            no_fastdp: variables.get("WEAVE_NO_FASTDP").is_some(),
+            docker_host: variables.get("DOCKER_HOST"),
             docker: DockerEnv::from_lookup(&lookup),
-            dns_address: set("DNS_ADDRESS"),
-            dns_domain: set("DNS_DOMAIN"),
-            docker_bridge: or("DOCKER_BRIDGE", "docker0"),
-            foreground: set("WEAVE_FOREGROUND").is_some(),
-            plugin_dir: path("WEAVE_PLUGIN_DIR", "/run/docker/plugins"),
-            bridge: or("WEAVE_BRIDGE", BRIDGE),
+            dns_address: variables.get("DNS_ADDRESS"),
+            dns_domain: variables.get("DNS_DOMAIN"),
+            docker_bridge: variables.or("DOCKER_BRIDGE", "docker0"),
+            foreground: variables.get("WEAVE_FOREGROUND").is_some(),
+            plugin_dir: variables.path("WEAVE_PLUGIN_DIR", "/run/docker/plugins"),
+            bridge: variables.or("WEAVE_BRIDGE", BRIDGE),
             paths: Paths {
-                data_dir: path("WEAVE_DATA_DIR", "/var/lib/weave"),
-                run_dir: path("WEAVE_RUN_DIR", "/run/weave"),
-                bpf_dir: path("WEAVE_BPF_DIR", "/sys/fs/bpf/weave"),
+                data_dir: variables.path("WEAVE_DATA_DIR", "/var/lib/weave"),
+                run_dir: variables.path("WEAVE_RUN_DIR", "/run/weave"),
+                bpf_dir: variables.path("WEAVE_BPF_DIR", "/sys/fs/bpf/weave"),
             },
             notes: WITHOUT_EFFECT
                 .iter()
-                .filter(|(name, _)| set(name).is_some())
+                .filter(|(name, _)| variables.get(name).is_some())
                 .map(|(name, why)| format!("WARNING: {name} has no effect: {why}."))
                 .collect(),
             local: false,
         }
     }
 
-    /// Adopts the control address and the bridge of the running daemon, unless variables name
-    /// others.
+    /// Switches to the control address and bridge that the running daemon was launched with, unless
+    /// the user has overridden them with environment variables.
     pub fn follow_daemon(&mut self) {
         let Some(launched) = LaunchedOptions::read(&self.paths.run_dir) else {
             return;
@@ -242,7 +266,7 @@ impl Env {
         }
     }
 
-    /// Returns the options that variables set.
+    /// Returns the configuration layer that the environment variables define.
     ///
     /// # Errors
     /// If a value is invalid.
@@ -304,6 +328,7 @@ mod tests {
                 given_proxy_host: given.map(str::to_owned),
                 ..DockerEnv::default()
             };
+
             assert_eq!(
                 reachable("tcp://0.0.0.0:12375", &docker),
                 expected,

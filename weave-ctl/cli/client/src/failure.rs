@@ -88,7 +88,7 @@ impl From<weave_netlink::NetError> for Failure {
     }
 }
 
-/// Line that suggests the most similar name, or nothing if none is similar.
+/// Returns a "Did you mean" line from clap's suggestion, or an empty string if there is none.
 pub fn suggestion(error: Option<&clap::Error>) -> String {
     use clap::error::{ContextKind, ContextValue};
 

@@ -1,7 +1,9 @@
 //! What every command needs to reach the daemon: the environment, the HTTP client, and errors with
 //! exit statuses.
 //!
-//! This crate only reads the state of the host. It never starts or stops the daemon.
+//! `Env` contains the settings from environment variables and creates a `DaemonClient`. Commands
+//! return a `Failure`, which pairs a message with an exit status. This crate only reads the state
+//! of the host. It never starts or stops the daemon.
 
 #[macro_use]
 mod failure;
@@ -24,7 +26,7 @@ use output::note;
 /// Runs an asynchronous command to completion.
 ///
 /// # Errors
-/// The command's own, or if the runtime can't be started.
+/// If the command fails, or the runtime can't be started.
 pub fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -32,15 +34,16 @@ pub fn block_on<T>(future: impl Future<Output = Result<T, Failure>>) -> Result<T
         .map_err(|e| failure!("cannot start the runtime: {e}"))?;
     let result = runtime.block_on(future);
 
-    // A blocked name lookup must not outlast the time limit of a command.
+    // Dropping the runtime would wait for blocked DNS lookups, and so exceed the command's time
+    // limit.
     runtime.shutdown_timeout(Duration::from_secs(5));
     result
 }
 
-/// Runs a request that changes nothing, and abandons it after `limit`.
+/// Runs a read-only request, and abandons it after `limit`.
 ///
 /// # Errors
-/// The request's own, or if the limit is reached.
+/// If the request fails or times out.
 pub async fn within<T>(
     limit: Duration,
     request: impl Future<Output = Result<T, Failure>>,
@@ -57,7 +60,7 @@ pub async fn within<T>(
 /// Fails unless the user is root.
 ///
 /// # Errors
-/// If the effective user is another.
+/// If the effective user is not root.
 pub fn need_root() -> Outcome {
     if nix::unistd::geteuid().is_root() {
         return Ok(());

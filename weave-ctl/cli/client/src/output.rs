@@ -11,14 +11,14 @@ const COLOURS: &[&str] = &["\x1b[31m", "\x1b[33m", "\x1b[0m"];
 static IS_READ_BY_PERSON: AtomicBool = AtomicBool::new(false);
 static IS_OWN_COMMAND: AtomicBool = AtomicBool::new(false);
 
-/// Words all further messages for a person if standard error is a terminal. Unit tests don't call
-/// this, so their results don't depend on where they run.
+/// Selects the interactive wording of messages if standard error is a terminal. Unit tests don't
+/// call this, so their results don't depend on where they run.
 pub fn detect_terminal() {
     IS_READ_BY_PERSON.store(io::stderr().is_terminal(), Ordering::Relaxed);
 }
 
-/// Chooses between two wordings of a message on standard error: that of Weave Net, which scripts
-/// may look for, and one for a person at a terminal.
+/// Chooses between two versions of a message on standard error. Scripts get Weave Net's text, which
+/// they may match on, and people at a terminal get a more helpful one.
 pub fn wording<T>(for_scripts: T, for_people: T) -> T {
     if IS_READ_BY_PERSON.load(Ordering::Relaxed) {
         for_people
@@ -27,14 +27,14 @@ pub fn wording<T>(for_scripts: T, for_people: T) -> T {
     }
 }
 
-/// Records that Weave Net doesn't have the running command, so that none of its scripts reads the
-/// messages.
+/// Records that the running command did not exist in Weave Net, so no existing script can depend on
+/// the text of its messages.
 pub fn mark_own_command() {
     IS_OWN_COMMAND.store(true, Ordering::Relaxed);
 }
 
-/// Like [`wording`], for an error that Weave Net's commands share with ours. Ours never use Weave
-/// Net's text.
+/// Like [`wording`], for an error that can occur in both old and new commands. Commands that Weave
+/// Net did not have always use the new text, even in scripts.
 pub fn shared_wording<T>(of_weave_net: T, ours: T) -> T {
     if IS_OWN_COMMAND.load(Ordering::Relaxed) {
         ours
@@ -43,14 +43,16 @@ pub fn shared_wording<T>(of_weave_net: T, ours: T) -> T {
     }
 }
 
-/// Returns text in which nothing can move the cursor, reorder a line or hide a part of it.
-/// Containers, projects and peers choose some of what is printed. Escapes use the notation of JSON,
-/// so JSON output keeps its meaning. Only the escape sequences in `colours` are left alone.
+/// Escapes characters that could move the cursor, reorder a line or hide part of it, because some
+/// output comes from untrusted containers, projects and peers. The escapes use JSON's notation, so
+/// JSON output keeps its meaning. The escape sequences in `colours` are left alone.
 fn escaped(text: &str, colours: &[&str]) -> String {
     let mut safe = String::with_capacity(text.len());
     for (at, c) in text.char_indices() {
-        let is_colour = || colours.iter().any(|code| text[at..].starts_with(code));
-        if !is_hidden(c) || matches!(c, '\n' | '\t') || is_colour() {
+        let is_safe = !is_hidden(c)
+            || matches!(c, '\n' | '\t')
+            || colours.iter().any(|code| text[at..].starts_with(code));
+        if is_safe {
             safe.push(c);
             continue;
         }
@@ -62,7 +64,7 @@ fn escaped(text: &str, colours: &[&str]) -> String {
     safe
 }
 
-/// Clears the terminal with the next output.
+/// Clears the terminal. This takes effect when standard output is next flushed.
 pub fn clear_screen() {
     let _ = io::stdout().write_all(b"\x1b[H\x1b[J");
 }
@@ -104,11 +106,13 @@ mod tests {
     fn only_lines_and_our_colours_reach_a_terminal() {
         let ours = "Größe\t\x1b[31mred\x1b[0m\n";
         assert_eq!(escaped(ours, COLOURS), ours);
+
         let hostile = "\x1b]0;title\x07\r\u{9b}2J\u{202e}\u{e0041}";
         assert_eq!(
             escaped(hostile, COLOURS),
             r"\u001b]0;title\u0007\u000d\u009b2J\u202e\udb40\udc41"
         );
+
         let json = escaped(&serde_json::to_string(hostile).unwrap(), &[]);
         assert!(json.is_ascii());
         assert_eq!(serde_json::from_str::<String>(&json).unwrap(), hostile);

@@ -13,21 +13,22 @@ use crate::note;
 
 /// Time limit for resolving the name of a target.
 const NAME_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum time that a command waits until names are resolved, and the interval of checks.
+/// Maximum time that a command waits for the daemon to resolve the host names of peers.
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval at which the daemon's report is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum time until the mesh notices that a host is dead, with a margin. The TCP timeout of 10 s
-/// begins again if a message is sent just before its end, and the other peers then have to report
-/// the loss.
+/// Upper bound on the time that the mesh needs to notice a dead host. The TCP timeout of 10 s
+/// restarts if a message is sent just before it expires, and the other peers must then gossip the
+/// loss. The rest is a safety margin.
 const FAILURE_DETECTION_TIME: Duration = Duration::from_secs(38);
 /// Time limit for a live peer to accept a connection.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of a peer's addresses that `rmpeer` probes.
 const MAX_ADDRESSES: usize = 8;
 
-/// Warns about names of peers that cannot be resolved: of the given peers, or of all targets if
-/// none is given. Waits a moment for name servers; the daemon goes on trying. Returns whether all
-/// names were resolved.
+/// Waits briefly for the daemon to resolve the host names in `peers`, and warns about each one that
+/// it could not resolve. If `peers` is empty, all of the daemon's targets are checked. Returns
+/// whether all names were resolved. The daemon keeps retrying either way.
 pub async fn warn_unresolved(client: &DaemonClient, peers: &[String]) -> bool {
     let until = Instant::now() + TIMEOUT;
     loop {
@@ -90,20 +91,18 @@ pub async fn wait_until_peer_is_down(client: &DaemonClient, peer: &str) {
     }
 }
 
-/// Addresses at which a peer listens, from its connections in the reports of other peers; `None` if
-/// the peer is unknown.
+/// Returns the addresses at which a peer listens, based on the connections that other peers have to
+/// it. Returns `None` if the peer is unknown.
 fn addresses(router: &Router, peer: &str) -> Option<BTreeSet<SocketAddr>> {
-    let is_match = |name: &str, nickname: &str| name == peer || nickname == peer;
-    router
-        .peers
-        .iter()
-        .find(|known| is_match(&known.name, &known.nick_name) && known.name != router.name)?;
+    router.peers.iter().find(|known| {
+        (known.name == peer || known.nick_name == peer) && known.name != router.name
+    })?;
 
     let addresses = router
         .peers
         .iter()
         .flat_map(|known| &known.connections)
-        .filter(|link| is_match(&link.name, &link.nick_name))
+        .filter(|link| link.name == peer || link.nick_name == peer)
         .filter_map(|link| listen_address(link, router.port))
         .take(MAX_ADDRESSES)
         .collect();
@@ -114,8 +113,8 @@ fn addresses(router: &Router, peer: &str) -> Option<BTreeSet<SocketAddr>> {
 fn listen_address(link: &PeerConnection, own_port: u16) -> Option<SocketAddr> {
     let mut address: SocketAddr = link.address.parse().ok()?;
     if !link.outbound {
-        // The peer dialled, so the connection has a temporary port. The peer is assumed to listen
-        // at the same port as this host.
+        // The peer opened this connection from an ephemeral port. Assume that it listens on the
+        // same port as this host.
         address.set_port(own_port);
     }
     Some(address)
@@ -160,14 +159,15 @@ mod tests {
             .iter()
             .find(|peer| peer.name != router.name)
             .unwrap();
-        let addresses = |peer: &str| super::addresses(&router, peer);
-        let found = addresses(&other.name).unwrap();
+
+        let found = super::addresses(&router, &other.name).unwrap();
+
         assert!(
             !found.is_empty() && found.iter().all(|address| address.port() == 6783),
             "{found:?}"
         );
-        assert_eq!(addresses(&other.nick_name).unwrap(), found);
-        assert_eq!(addresses("nobody"), None);
-        assert_eq!(addresses(&router.name), None);
+        assert_eq!(super::addresses(&router, &other.nick_name).unwrap(), found);
+        assert_eq!(super::addresses(&router, "nobody"), None);
+        assert_eq!(super::addresses(&router, &router.name), None);
     }
 }

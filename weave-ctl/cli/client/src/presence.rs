@@ -1,4 +1,4 @@
-//! Signs of weave on a host whose daemon doesn't answer: its files, and a pending restart.
+//! Detects weave on a host whose daemon doesn't answer, from its files and from a pending restart.
 
 use std::path::Path;
 
@@ -28,9 +28,9 @@ pub fn has_data(paths: &Paths) -> bool {
         .any(|file| !is_standby_file(file))
 }
 
-/// Files of weave in a directory: data, log, lock and sockets all have names that begin with
-/// `weave`. The saved options and password are left out, because a Kubernetes node that discards
-/// its data must keep them.
+/// Lists weave's data, log, lock and socket files in a directory, whose names all begin with
+/// `weave`. The saved options and password are left out, because a Kubernetes node must keep them
+/// when it discards its data.
 pub fn our_files(dir: &Path) -> Vec<std::path::PathBuf> {
     std::fs::read_dir(dir)
         .into_iter()
@@ -42,7 +42,7 @@ pub fn our_files(dir: &Path) -> Vec<std::path::PathBuf> {
         .collect()
 }
 
-/// Returns whether a file holds the options, the password or the key.
+/// Returns whether a file stores the launch options, the password or the host key.
 pub fn is_saved_file(path: &Path) -> bool {
     file_names::PASSWORD_FILES
         .iter()

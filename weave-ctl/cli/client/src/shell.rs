@@ -1,10 +1,10 @@
-//! Output that a shell evaluates, or substitutes into a command line. Ordinary values stay as Weave
-//! Net prints them.
+//! Quoting for output that a shell evaluates or substitutes into a command line. Values without
+//! special characters are printed unquoted, as Weave Net did.
 
 use crate::Failure;
 
-/// Returns whether no shell gives the character a meaning within a value. Brackets enclose IPv6
-/// addresses.
+/// Returns whether a character needs no quoting in the value of a shell assignment. Brackets are
+/// included because they enclose IPv6 addresses.
 fn is_plain(c: char) -> bool {
     c.is_alphanumeric() || "%+,-./:=@[]_".contains(c)
 }
@@ -16,9 +16,9 @@ pub fn quote(value: &str) -> String {
         return value.to_owned();
     }
 
-    // `eval $(weave env)` expands patterns before it sees quotes. With a backslash before each
-    // special character, no word is a pattern for the names of arbitrary files, as it would be
-    // between quotes.
+    // In `eval $(weave env)`, the shell expands globs before `eval` interprets any quotes, so a
+    // quoted `*` could still match file names. Escape each special character with a backslash
+    // instead.
     value
         .chars()
         .map(|c| match c {
@@ -29,8 +29,8 @@ pub fn quote(value: &str) -> String {
         .collect()
 }
 
-/// Quotes an argument of a command, which unlike the value of an assignment must not be empty, or a
-/// pattern.
+/// Quotes a command argument. Unlike the value of an assignment, an argument also needs quotes if
+/// it is empty or could be read as a glob.
 #[must_use]
 pub fn quote_argument(value: &str) -> String {
     if !value.is_empty() && value.chars().all(|c| is_plain(c) && c != '[') {
@@ -40,7 +40,7 @@ pub fn quote_argument(value: &str) -> String {
     format!("'{}'", value.replace('\'', r"'\''"))
 }
 
-/// Checks a value for `$(…)`, where quotes have no effect.
+/// Checks that a value is safe to print for `$(…)` substitution, where quoting has no effect.
 ///
 /// # Errors
 /// Fails if the value could become several arguments, or a command.

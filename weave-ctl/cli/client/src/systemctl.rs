@@ -22,8 +22,15 @@ pub fn is_init() -> bool {
 
 /// Returns whether this process and the init process share this kind of namespace.
 fn shares_namespace(kind: &str) -> bool {
-    let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/{kind}"));
-    matches!((namespace("1"), namespace("self")), (Ok(first), Ok(ours)) if first == ours)
+    matches!(
+    (namespace_of("1", kind), namespace_of("self", kind)),
+    (Ok(first), Ok(ours)) if first == ours
+    )
+}
+
+/// Returns the identifier of a process's namespace, as `/proc` shows it.
+fn namespace_of(process: &str, kind: &str) -> io::Result<std::path::PathBuf> {
+    fs::read_link(format!("/proc/{process}/ns/{kind}"))
 }
 
 /// Runs `systemctl` with these arguments.

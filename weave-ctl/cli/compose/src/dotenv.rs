@@ -7,14 +7,14 @@ use std::path::Path;
 
 use crate::read_project_file;
 
-/// End of weave's line.
+/// Trailing comment that identifies the line that weave has added.
 const MARKER: &str = " # Added by 'weave compose setup'.";
 
 fn is_ours(line: &str) -> bool {
     line.trim_end().ends_with(MARKER)
 }
 
-/// Returns the user's part of a file with variables.
+/// Returns the text of an env file without the line that weave has added.
 pub(crate) fn without_our_line(text: &str) -> String {
     text.split_inclusive('\n')
         .filter(|line| !is_ours(line))
@@ -29,8 +29,8 @@ pub(crate) fn users_part(content: Vec<u8>) -> Vec<u8> {
     }
 }
 
-/// Returns the last value of a variable. The user's own lines take precedence over weave's, which
-/// is derived from them.
+/// Returns the value of a variable in an env file. The last assignment wins, except that the user's
+/// lines take precedence over weave's line, which is derived from them.
 pub(crate) fn value(text: &str, name: &str) -> Option<String> {
     let line = text
         .lines()
@@ -47,17 +47,18 @@ fn is_assignment_to(line: &str, name: &str) -> bool {
         .is_some_and(|(key, _)| key.trim().trim_start_matches("export ") == name)
 }
 
-/// Source of the path of a file with variables.
+/// Who chose the path of an env file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EnvFileOrigin {
     /// The user has named the file with `--env-file`.
     User,
-    /// The project has come with the file as `.env`. Its author must not decide where weave writes.
+    /// The file is the project's own `.env`. The project may be untrusted, so it must not be able
+    /// to redirect weave's writes with a symbolic link.
     Project,
 }
 
-/// Refuses a project's symbolic link, unless it leads to an existing file beside it. Even a
-/// subdirectory is unsafe, because it could be `.git`.
+/// Fails if the project's `.env` is a symbolic link, unless it points to an existing file in the
+/// same directory. Even a subdirectory is unsafe, because it could be `.git`.
 pub(crate) fn check_link(path: &Path, origin: EnvFileOrigin) -> io::Result<()> {
     if origin == EnvFileOrigin::User || !path.is_symlink() {
         return Ok(());
@@ -77,8 +78,8 @@ pub(crate) fn check_link(path: &Path, origin: EnvFileOrigin) -> io::Result<()> {
     ))
 }
 
-/// Makes weave's line the last one, with this value of `COMPOSE_FILE`, or removes it. Returns
-/// whether the file has changed.
+/// Sets `COMPOSE_FILE` to `list` in a line at the end of the env file, or removes that line if
+/// `list` is `None`. Returns whether the file has changed.
 pub(crate) fn set_files(
     path: &Path,
     origin: EnvFileOrigin,
@@ -91,7 +92,8 @@ pub(crate) fn set_files(
 
     let mut new = without_our_line(old.as_deref().unwrap_or_default());
     if let Some(list) = list {
-        // An empty file of the user gets a blank line, so that it is not removed with weave's line.
+        // End the user's text with a newline. An existing empty file gets a blank line this way,
+        // which stops it from being deleted later together with weave's line.
         if old.as_ref().is_some_and(|old| !old.ends_with('\n')) {
             new.push('\n');
         }
@@ -107,8 +109,8 @@ pub(crate) fn set_files(
         return fs::remove_file(path).map(|()| true);
     }
 
-    // The file has secrets, and may be a link. Writing in place keeps its owner and mode, and it is
-    // never empty meanwhile.
+    // The file may contain secrets and may be a link, so overwrite it in place to keep its owner
+    // and mode. Truncate it only afterwards, so that it is never empty.
     let file = fs::File::options()
         .write(true)
         .create(true)

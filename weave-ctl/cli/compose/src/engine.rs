@@ -1,4 +1,8 @@
 //! Asks this host's Docker engine about networks, volumes and containers.
+//!
+//! The functions here call Docker's HTTP API and reduce its JSON to the few fields that weave
+//! needs: `DockerNetwork` for a network, and `ServiceContainer` for a container of a Compose
+//! service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
@@ -25,13 +29,13 @@ pub(crate) struct ServiceContainer {
     pub state: ContainerState,
     /// Time since the latest start, in seconds.
     pub uptime: f64,
-    /// Number of starts by its restart policy.
+    /// Number of times that Docker has restarted the container under its restart policy.
     pub restarts: u64,
     /// IPv4 addresses.
     pub addresses: Vec<String>,
 }
 
-/// State of a container, as far as a deployment waits for it.
+/// State of a container, in the detail that a deployment needs to wait for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ContainerState {
     /// Created or paused.
@@ -99,8 +103,8 @@ pub(crate) fn is_listening() -> bool {
     })
 }
 
-/// Fails if the user's `docker` command leads to an engine that weave doesn't serve, as a context
-/// can make it.
+/// Fails if the user's `docker` command talks to a different engine than the one that weave serves.
+/// This can happen with Docker contexts.
 pub(crate) async fn check_is_served() -> Outcome {
     let mut command = Command::new("docker");
     command.args(["info", "--format", "{{.ID}} {{.SecurityOptions}}"]);
@@ -209,13 +213,13 @@ pub(crate) async fn volumes(project: &str) -> Result<BTreeSet<String>, Failure> 
         .collect())
 }
 
-/// Returns the containers of a project. Those of `docker compose run` are left out.
+/// Returns the containers of a project, except the one-off containers of `docker compose run`.
 pub(crate) async fn containers(project: &str) -> Result<Vec<ServiceContainer>, Failure> {
     let listed: Vec<Value> = get(&format!("/containers/json?all=true&{}", filter(project))).await?;
     let mut containers = Vec::new();
 
-    // Any container from an image that Compose has built inherits the project label. Only Compose's
-    // own containers have the one-off label.
+    // The project label is not enough, because any container inherits it from an image that Compose
+    // has built. Only containers that Compose created also have the one-off label.
     for summary in listed
         .iter()
         .filter(|summary| summary["Labels"][ONE_OFF_LABEL] == "False")
@@ -255,7 +259,7 @@ fn describe(details: &Value) -> ServiceContainer {
     }
 }
 
-/// Returns the paths at which an image declares volumes; none if this host lacks the image.
+/// Returns the paths at which an image declares volumes, or none if the image is not on this host.
 pub(crate) async fn declared_volumes(image: &str) -> Result<BTreeSet<String>, Failure> {
     if image.is_empty() {
         return Ok(BTreeSet::new());

@@ -1,6 +1,7 @@
 //! The key `x-weave.hosts`, which says which services run on each host.
 //!
-//! weave reads the key from the files itself, because one of them may not be a Compose file.
+//! weave parses the key itself instead of asking Compose, because it may also be in `weave.yaml`,
+//! which Compose does not read.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,11 +12,12 @@ use crate::files::is_missing;
 use crate::project::{Services, join, quoted};
 use crate::{Failure, Outcome, read_project_file};
 
-/// Name of the file for the key, for those who don't edit the Compose file.
+/// Name of a separate file for `x-weave.hosts`, for users who don't want to edit their Compose
+/// file.
 pub(crate) const FILE_NAME: &str = "weave.yaml";
 const KEY: &str = "x-weave";
 
-/// Services by their host, which is spelled like a destination of `ssh`.
+/// Maps each host, written as an `ssh` destination, to the services that run on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HostMap(pub BTreeMap<String, Services>);
 
@@ -86,7 +88,8 @@ impl HostMap {
         Ok(Some(Self(hosts)))
     }
 
-    /// Returns the line that is meant for a machine with these names.
+    /// Returns the key of the entry for a machine that is known by these names. An exact match
+    /// wins; otherwise exactly one entry must match by its short host name.
     pub fn line_of(&self, names: &[&str]) -> Result<&String, Failure> {
         if let Some((host, _)) = names.iter().find_map(|name| self.0.get_key_value(*name)) {
             return Ok(host);
@@ -116,8 +119,8 @@ impl HostMap {
     }
 }
 
-/// Refuses a name that a shell could take for more than one word, or a program for an option. Host
-/// names appear in the commands that weave suggests.
+/// Rejects a host name that a shell could split into several words, or that a program could mistake
+/// for an option. This matters because host names appear in commands that weave suggests.
 fn check_destination(host: &str) -> Outcome {
     let is_plain = host
         .chars()

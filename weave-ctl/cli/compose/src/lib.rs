@@ -40,7 +40,7 @@ pub use self::placement::ServiceChoice;
 pub use self::project::Services;
 pub use self::setup::{SetupRequest, SetupSummary, setup, undo};
 
-/// Time limit for each question to the daemon, to Docker and to Compose.
+/// Time limit for each request to the daemon, to Docker and to Compose.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Size of the largest file that is read from a project, in bytes.
 const MAX_FILE_SIZE: u64 = 16 << 20;
@@ -80,7 +80,7 @@ impl ProjectSelection {
         words
     }
 
-    /// Returns `weave compose` with the user's options, for advice.
+    /// Returns `weave compose` followed by the user's options, for use in suggested commands.
     fn command(&self) -> String {
         let mut words = vec!["weave compose".to_owned()];
         words.extend(
@@ -93,13 +93,13 @@ impl ProjectSelection {
     }
 }
 
-/// Returns a short hash, by which a later run notices a change.
+/// Returns a short hash of `text`, which lets a later run detect changes.
 fn checksum(text: &str) -> String {
     data_encoding::HEXLOWER.encode(&Sha256::digest(text.as_bytes())[..8])
 }
 
-/// Reads a text file that came with a project. Its author may have made it a link to a device or a
-/// pipe.
+/// Reads a text file of a project. The project may be untrusted and the file a link to a device or
+/// a pipe, so only regular files of limited size are accepted.
 fn read_project_file(path: &Path) -> io::Result<String> {
     let metadata = fs::metadata(path)?;
     if !metadata.is_file() || metadata.len() > MAX_FILE_SIZE {

@@ -22,30 +22,32 @@ const BRIDGE: &str = "bridge";
 /// Label of the networks that weave has created for a project, with a checksum of the project's
 /// settings for them.
 pub(crate) const SETTINGS_LABEL: &str = "works.weave.compose-settings";
-/// Label of the same networks, with the project's name. Compose's own label for that would make
-/// `down` remove them.
+/// Label with the project's name, on the networks that weave has created. Compose's own project
+/// label is not used, because `down` would then remove these networks.
 pub(crate) const OWNER_LABEL: &str = "works.weave.compose-project";
-/// Label by which Compose recognises a project's network, with its key in the file.
+/// Label by which Compose recognises a project's network. Its value is the network's key in the
+/// Compose file.
 const KEY_LABEL: &str = "com.docker.compose.network";
-/// Network and IPAM drivers that a bridge with weave's IPAM driver takes the place of.
+/// Network and IPAM drivers that weave replaces with a bridge and its own IPAM driver. Networks
+/// with any other driver are left alone.
 const REPLACED_DRIVERS: [&str; 6] = ["", "default", BRIDGE, "overlay", "weave", "weavemesh"];
-/// Beginning of the names of the bridge's options for the two address families.
+/// Common prefix of the bridge's gateway mode options for IPv4 and IPv6.
 const GATEWAY_MODE: &str = "com.docker.network.bridge.gateway_mode_";
 
-/// What the plan depends on, besides the project.
+/// The current networks of the cluster and of this host's Docker, which a plan has to fit in with.
 #[derive(Debug)]
 pub(crate) struct HostNetworking {
     /// Name of weave's IPAM driver for bridges.
     pub driver: String,
     /// Names and subnets of the cluster's networks, including the default network.
     pub subnets: Vec<(String, Cidr)>,
-    /// Empty table, which tells the subnets that a network can have.
+    /// An empty table of networks, used only to check which subnets a network may have.
     pub space: network::Networks,
     /// The engine's networks, by name.
     pub docker_networks: BTreeMap<String, DockerNetwork>,
 }
 
-/// Network that the engine has.
+/// A network that exists in this host's Docker engine.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DockerNetwork {
     pub driver: String,
@@ -85,7 +87,7 @@ pub(crate) struct PlannedNetwork {
 #[derive(Debug, Default)]
 pub(crate) struct NetworkPlan {
     pub planned: Vec<PlannedNetwork>,
-    /// Names of the project's Docker networks that have to go, or to be created anew.
+    /// Names of the project's Docker networks that have to be removed or recreated.
     pub outdated: Vec<String>,
     pub warnings: Vec<String>,
     /// Commands that create external networks.
@@ -98,8 +100,8 @@ impl NetworkPlan {
         self.planned.iter().filter(|network| network.is_used)
     }
 
-    /// Plans all networks, or fails with a reason for each that cannot be on weave and has a
-    /// service that runs `here`.
+    /// Plans all networks of the project. Fails if a network that the services in `here` use cannot
+    /// be put on weave, and lists the reason for each such network.
     pub fn new(project: &Project, here: &Services, host: &HostNetworking) -> Result<Self, Failure> {
         let mut plan = Self::default();
         let mut refusals = Vec::new();
@@ -156,7 +158,8 @@ impl NetworkPlan {
                     .values()
                     .any(|network| network.external && network.name == *name);
 
-            // Another project may use a network that has a name of its own.
+            // Only remove networks with the project's prefix. One with a custom name may be shared
+            // with another project.
             let is_private = name.starts_with(&format!("{}_", project.name));
 
             if is_ours && is_private && !is_needed && !existing.has_containers {
@@ -272,8 +275,8 @@ impl NetworkPlan {
 }
 
 impl DockerNetwork {
-    /// Returns the options of `weave network create` that keep what projects rely on, each after a
-    /// space.
+    /// Returns the options that `weave network create` needs to preserve this network's subnet,
+    /// gateway and isolation. Each option is preceded by a space.
     fn options_for_replacement(&self, has_static_addresses: bool) -> String {
         let mut options = String::new();
 
@@ -302,12 +305,13 @@ impl PlannedNetwork {
         checksum(&json!(self.definition).to_string())
     }
 
-    /// Returns whether Docker's network with the same name has to be created anew. Fails if weave
-    /// may not do that.
+    /// Returns whether the existing Docker network with the same name has to be recreated. Fails if
+    /// it does, but belongs to someone else or still has containers.
     fn replaces(&self, existing: &DockerNetwork, project: &str) -> Result<bool, Failure> {
         let is_own = existing.project == project;
 
-        // A network that the user or another project has created on weave is taken as it is.
+        // Reuse a network that is already on weave if its settings are unchanged, or if the user or
+        // another project created it.
         if existing.is_on_weave && (!is_own || existing.settings == self.settings()) {
             return Ok(false);
         }
@@ -329,10 +333,11 @@ impl PlannedNetwork {
         Ok(true)
     }
 
-    /// Returns the request that creates the network in Docker, with what the cluster has answered.
+    /// Returns the request that creates the network in Docker, using the subnet and gateway that
+    /// the cluster has assigned.
     ///
-    /// It has Compose's label with the key, but none with the hash of a definition. Compose then
-    /// uses the network as it is, even if it reads only the user's files.
+    /// The network gets Compose's key label, but not its configuration hash label. Compose then
+    /// uses the network as it is, even when it reads only the user's files.
     pub fn docker_request(
         &self,
         project: &Project,
@@ -347,8 +352,9 @@ impl PlannedNetwork {
             "AuxiliaryAddresses": given["aux_addresses"],
         })];
 
-        // With IPv6, Docker passes a published port's IPv6 clients to the container's IPv6 address,
-        // where it may not listen.
+        // Enable IPv6 only if the project asks for it. Docker would otherwise forward IPv6 clients
+        // of a published port to the container's IPv6 address, where the service may not be
+        // listening.
         let ipv6 = created
             .ipv6_subnet
             .as_ref()
@@ -399,7 +405,8 @@ impl PlannedNetwork {
         options
     }
 
-    /// Returns a warning if the cluster's network lacks something that the project asks for.
+    /// Returns a warning if the project asks for IPv6, but the cluster's network does not provide
+    /// it.
     pub fn warning_about(&self, created: &CreatedNetwork) -> Option<String> {
         (self.definition.enable_ipv6 && created.ipv6_subnet.is_none()).then(|| {
             format!(
@@ -439,9 +446,9 @@ fn bridge_flag(network: &Network, name: &str) -> Option<bool> {
     weave_types::boolean(value)
 }
 
-/// Replaces the gateway mode `isolated`. That mode leaves the bridge of an internal network without
-/// the address by which weave finds it, and weave keeps the containers of such a network from their
-/// host anyway.
+/// Changes the gateway mode `isolated` to `nat` on internal networks. In that mode Docker's bridge
+/// has no address, but weave needs the address to find the bridge. Nothing is lost, because weave
+/// already isolates the containers of an internal network from their host.
 fn drop_isolated_mode(network: &mut Network) {
     for (name, value) in &mut network.driver_opts {
         if network.internal && name.starts_with(GATEWAY_MODE) && value == "isolated" {

@@ -18,9 +18,9 @@ use crate::{Failure, Outcome};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ServiceChoice {
-    /// All, also those that run on other hosts.
+    /// All services, including those that also run on other hosts.
     All,
-    /// These, which may be none.
+    /// Only the listed services. The list may be empty.
     Only(Services),
 }
 
@@ -52,15 +52,15 @@ pub(crate) struct PlacementHistory {
     pub placed_elsewhere: Services,
     /// Services that `x-weave.hosts` lists for other hosts.
     pub listed_elsewhere: Services,
-    /// Further services whose containers or data are on this host: from before the first setup, or
-    /// under another name.
+    /// Services that have containers or data on this host although no setup placed them here,
+    /// because they ran before the first setup or have been renamed.
     pub traces_here: Services,
     /// All services at the previous setup; `None` if this is the first.
     pub known: Option<Services>,
 }
 
 impl PlacementHistory {
-    /// Returns the services that run, have run or are to run on another host.
+    /// Returns the services that run on another host, have run there, or are listed to run there.
     pub fn elsewhere(&self) -> Services {
         let running = self.running.elsewhere.keys();
 
@@ -83,18 +83,19 @@ pub(crate) struct Placement {
     pub groups: Vec<Services>,
     pub warnings: Vec<String>,
     is_chosen: bool,
-    /// Services that `up` starts without a further profile, on one host or another.
+    /// Services that `up` starts on at least one host without enabling another profile.
     active: Services,
     /// Services that keep data on their host.
     pub stateful: Services,
-    /// Names or paths of the volumes with that data, by service.
+    /// Names or paths of the writable local volumes of each service.
     pub volumes: BTreeMap<String, BTreeSet<String>>,
     ties: Vec<ServiceTie>,
 }
 
 impl Placement {
-    /// Applies a choice. `profiles` is the value of `COMPOSE_PROFILES`; for `is_copied`, see
-    /// [`sharing::ties`].
+    /// Divides the services according to the user's choice. `profiles` is the value of
+    /// `COMPOSE_PROFILES`. `is_copied` tells whether a bind mount's source is copied to every host;
+    /// see [`sharing::ties`].
     pub fn new(
         project: &Project,
         choice: Option<&ServiceChoice>,
@@ -172,8 +173,8 @@ impl Placement {
         local.flatten().cloned().collect()
     }
 
-    /// Returns the services of other hosts that write to one of these volumes. A renamed service is
-    /// recognised this way.
+    /// Returns the excluded services that write to one of `volumes`, ignoring volumes that a local
+    /// service still uses. Matching by volume also finds a service that has been renamed.
     pub fn excluded_users_of(&self, volumes: &BTreeSet<String>) -> Services {
         let abandoned = volumes - &self.local_volumes();
 
@@ -208,7 +209,7 @@ impl Placement {
         Ok(())
     }
 
-    /// Warns of the services that are new, or leave this host, and that run on no other.
+    /// Warns about services that are new or are leaving this host, and that run on no other host.
     pub fn warn_of_unplaced(&mut self, history: &PlacementHistory) {
         let Some(known) = &history.known else {
             return;
@@ -225,8 +226,8 @@ impl Placement {
         }
     }
 
-    /// Refuses a choice that separates tied services. `command` is the user's, without the
-    /// services; `None` if `x-weave.hosts` has made the choice.
+    /// Fails if the choice separates services that must share a host. `command` is the user's
+    /// command line without the service names, or `None` if the choice comes from `x-weave.hosts`.
     pub fn check_ties(&self, command: Option<&String>) -> Outcome {
         let Some(tie) = self
             .ties
@@ -256,8 +257,8 @@ impl Placement {
         bail!("{text}");
     }
 
-    /// Refuses to part a service from its data, or to give it a second set, unless it is among the
-    /// `accepted` ones.
+    /// Fails if a service with volumes would leave its data behind, or would start here with
+    /// different data than on another host. Services in `accepted` are exempt.
     pub fn check_volumes(
         &self,
         history: &PlacementHistory,
@@ -300,8 +301,8 @@ impl Placement {
         );
     }
 
-    /// Returns the error for a user who has never chosen services, although those in `doubled` have
-    /// volumes on other hosts.
+    /// Returns an error that asks the user to choose this host's services. Without a choice, the
+    /// services in `doubled` would start here although their volumes are on other hosts.
     fn ask_for_choice(
         &self,
         doubled: &Services,

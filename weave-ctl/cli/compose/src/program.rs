@@ -12,7 +12,7 @@ use crate::{Failure, ProjectSelection, TIMEOUT, render};
 /// Options of `config` that select the services of all profiles.
 pub(crate) const ALL_PROFILES: [&str; 2] = ["--profile", "*"];
 
-/// Ways to run Compose, the preferred one first: program and first argument.
+/// Ways to invoke Compose, in order of preference: the program and its subcommand, if any.
 const PROGRAMS: [(&str, Option<&str>); 2] = [("docker", Some("compose")), ("docker-compose", None)];
 
 /// Installed Compose, for one project.
@@ -51,7 +51,7 @@ impl Compose {
         ))
     }
 
-    /// Returns the command line up to Compose's own command, with `-f` for each of `files`.
+    /// Returns the command line that precedes a Compose subcommand, with `-f` for each of `files`.
     pub fn words(&self, files: &[PathBuf]) -> Vec<String> {
         let mut words = vec![self.program.to_owned()];
         words.extend(self.subcommand.map(str::to_owned));
@@ -59,8 +59,8 @@ impl Compose {
         words
     }
 
-    /// Returns a command that runs Compose for these files; with none, for those that Compose finds
-    /// by itself.
+    /// Returns a command that runs Compose on `files`. If the list is empty, Compose searches for
+    /// the files itself.
     pub fn command(&self, files: &[PathBuf]) -> Command {
         let mut command = Command::new(self.program);
 
@@ -75,8 +75,8 @@ impl Compose {
             command.env(LIST, self.selection.join(files));
         }
 
-        // Projects use ${PWD} for their own directory, and the agent of a deployment changes that
-        // without a shell.
+        // Projects use ${PWD} to refer to their directory. The deployment agent changes directory
+        // without a shell, which leaves the inherited value stale, so correct it.
         if let Ok(current) = std::env::current_dir() {
             let inherited =
                 std::env::var_os("PWD").and_then(|path| Path::new(&path).canonicalize().ok());
@@ -113,8 +113,8 @@ impl Compose {
         Project::parse(&self.config(files, &options, &[]).await?)
     }
 
-    /// Reads a project whose services cannot all run at once: some lack their `env_file`, or have
-    /// the same `container_name`.
+    /// Reads a project without Compose's consistency checks. This is needed if its services cannot
+    /// all run at once, because an `env_file` is missing or a `container_name` is used twice.
     async fn config_of_unused(&self, files: &[PathBuf]) -> Result<String, Failure> {
         let names = self
             .config(files, &ALL_PROFILES, &["--no-consistency", "--services"])
@@ -150,8 +150,8 @@ pub(crate) async fn output(mut command: Command) -> Result<String, Failure> {
     let output = output.map_err(|error| failure!("Cannot run Compose: {error}"))?;
 
     if !output.status.success() {
-        // With `${NAME:?TEXT}` the project writes a part of Compose's message, so each line is
-        // marked as a quotation.
+        // The project can inject text into Compose's message with `${NAME:?TEXT}`. Mark each line
+        // as a quotation, so that it cannot be mistaken for weave's own advice.
         let message = String::from_utf8_lossy(&output.stderr);
         bail!(
             "Compose cannot read the project:\n> {}",

@@ -12,7 +12,7 @@ use weave_docker::container::is_part_of_host;
 
 use crate::Failure;
 
-/// Key of the network of services that name none.
+/// Key of the network that services join if they list no networks.
 const DEFAULT: &str = "default";
 
 /// Names of services.
@@ -37,13 +37,13 @@ pub(crate) struct Project {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct MountedFile {
-    /// Path on the host. Only the entries at the top have one.
+    /// Path on the host. Only set in top-level entries.
     file: Option<String>,
-    /// Key of the entry at the top that a service uses.
+    /// In a service's entry, the key of the top-level entry that it refers to.
     source: String,
 }
 
-/// File or directory of the host that a service gets.
+/// A file or directory of the host that is mounted into a service.
 pub(crate) struct MountedPath<'a> {
     pub path: &'a str,
     pub is_writable: bool,
@@ -63,7 +63,7 @@ pub(crate) struct Volume {
 }
 
 impl Volume {
-    /// Returns whether all hosts see the same data in it.
+    /// Returns whether the volume is network storage, so that all hosts see the same data.
     fn is_shared_storage(&self) -> bool {
         let file_system = self.driver_opts.get("type").map_or("", String::as_str);
         !matches!(self.driver.as_str(), "" | "local")
@@ -221,7 +221,7 @@ impl Project {
         let mut project = from_yaml::<Self>(text)?;
         project.document = from_yaml(text)?;
 
-        // Names appear in commands that weave suggests.
+        // Service names appear in commands that weave suggests, so they must not look like options.
         if let Some(name) = project.services.keys().find(|name| name.starts_with('-')) {
             bail!(
                 "The service {} has a name that looks like an option. Rename it.",
@@ -351,8 +351,8 @@ impl Project {
             .collect()
     }
 
-    /// Returns the mounts of a service whose data stay on one host, each after its volume's name or
-    /// its path.
+    /// Returns the mounts of a service whose data is local to one host. Each is paired with its
+    /// source: the volume's name or the host path.
     pub fn local_mounts<'a>(&self, service: &'a Service) -> Vec<(&'a str, &'a Mount)> {
         if service.ignores_volumes() {
             return Vec::new();
@@ -372,8 +372,8 @@ impl Project {
     }
 }
 
-/// Returns a name that the project has chosen, for a message. Unless it is a single word, it is
-/// quoted and shortened, so that it cannot pass for weave's own advice.
+/// Formats a name from the project for use in a message. Anything but a single word is quoted and
+/// truncated, so that a malicious project cannot imitate weave's own advice.
 pub(crate) fn quoted(name: &str) -> String {
     const MAX_CHARACTERS: usize = 80;
 

@@ -1,5 +1,8 @@
-//! Text of the Compose files that weave writes. Values are written as JSON, which is also YAML. No
-//! I/O.
+//! Generates the text of the Compose files that weave writes. This module does no I/O.
+//!
+//! `host_file` renders this host's placement, which disables the services of other hosts and marks
+//! the networks as external. `override_file` renders the file in the project that loads it. Values
+//! are written as JSON, which is also valid YAML.
 
 use std::collections::BTreeSet;
 
@@ -22,17 +25,18 @@ const LOCAL_KEYS: [&str; 7] = [
     "secrets",
     "configs",
 ];
-/// Keys that a service with a profile loses, because `up` would otherwise ignore its containers.
-/// The others may be valid only with that profile.
+/// Keys that are reset on an excluded service with a profile. With `profiles`, `up` would ignore
+/// the service instead of removing its containers. The other keys may only be valid under that
+/// profile.
 const PROFILE_KEYS: [&str; 4] = ["profiles", "depends_on", "links", "container_name"];
 
-/// Returns the override file for a project whose main file has this name. It depends neither on the
-/// host nor on the services.
+/// Returns the override file for a project whose main file is called `main`. The text is the same
+/// on every host and for any set of services.
 ///
-/// An override file cannot load another one, and what `extends` loads can't remove the user's keys.
-/// So it discards all that Compose has read so far, and includes the main file again, followed by
-/// this host's. The list begins with an empty file, because older versions of Compose, such as
-/// 2.27, take the main file in that place for a cycle.
+/// An override file cannot load a further override, and `extends` cannot remove the user's keys.
+/// The file therefore discards everything that Compose has read so far, and includes the main file
+/// again, followed by this host's file. The list starts with an empty file, because older versions
+/// of Compose, such as 2.27, report a cycle if the main file comes first.
 pub(crate) fn override_file(main: &str) -> String {
     format!(
         r#"# Loads this host's placement. The file is the same on all hosts, so you can copy and commit it.
@@ -53,7 +57,7 @@ configs: !override {{}}
     )
 }
 
-/// Returns the file that Compose loads after the user's on this host.
+/// Returns the host-specific file that Compose loads after the user's files.
 pub(crate) fn host_file(
     project: &Project,
     excluded: &Services,
@@ -68,8 +72,8 @@ pub(crate) fn host_file(
     services.render() + &networks_section(project, networks)
 }
 
-/// Declares the networks external. Compose then never replaces them, not even for a command with
-/// `-f` that lacks this file.
+/// Declares the networks as external, so that Compose never recreates them. It then leaves them
+/// alone even in a command whose `-f` options omit this file.
 fn networks_section(project: &Project, networks: &[PlannedNetwork]) -> String {
     if networks.is_empty() {
         return "networks: {}\n".to_owned();
@@ -77,7 +81,8 @@ fn networks_section(project: &Project, networks: &[PlannedNetwork]) -> String {
 
     let mut text = "networks:\n".to_owned();
     for network in networks {
-        // A project that runs under another name must not join these networks.
+        // Keep the project's name as a variable, so that running it under another name does not
+        // join these networks.
         let name = if network.name == format!("{}_{}", project.name, network.key) {
             format!("${{COMPOSE_PROJECT_NAME}}_{}", network.key)
         } else {
@@ -105,8 +110,8 @@ struct ServicesSection<'a> {
 impl ServicesSection<'_> {
     /// Returns the section; empty if no service changes.
     ///
-    /// Most services of this host stay as they are. A command with `-f` then has no reason to
-    /// recreate their containers.
+    /// Services that run on this host are left unchanged wherever possible. That way, a command
+    /// whose `-f` options omit this file does not recreate their containers.
     fn render(&self) -> String {
         let mut text = String::new();
 
@@ -132,11 +137,12 @@ impl ServicesSection<'_> {
         text
     }
 
-    /// Returns the lines that keep a service off this host. Unlike a profile, zero replicas satisfy
-    /// `depends_on`, and make `up` remove the containers of a service that has moved.
+    /// Returns the lines that keep a service off this host by setting its replicas to zero. Unlike
+    /// a profile, this still satisfies `depends_on`, and makes `up` remove a moved service's
+    /// containers.
     fn exclusion(&self, name: &str, service: &Service) -> Vec<String> {
-        // `run` and `--scale` overrule the replicas. They then fail, with this text as the name of
-        // a missing program.
+        // `run` and `--scale` override the number of replicas. Use this message as the entrypoint,
+        // so that they fail and show it as the name of the missing program.
         let refusal = format!("{name} does not run on this host; see 'weave compose setup --help'");
         let mut lines = vec![format!("entrypoint: {}", json!([refusal]))];
         if service.scale.is_some() {
@@ -226,8 +232,8 @@ impl ServicesSection<'_> {
     }
 }
 
-/// Returns the line that repeats `links` as `external_links`. Compose tells Docker of the former
-/// only for containers on this host, and of the latter always.
+/// Returns a line that repeats `links` as `external_links`. Compose passes `links` to Docker only
+/// if the target runs on this host, but always passes `external_links`.
 fn links(service: &Service) -> Option<String> {
     let mut links: BTreeSet<_> = service.links.iter().cloned().collect();
     let targets = service
@@ -237,7 +243,8 @@ fn links(service: &Service) -> Option<String> {
     links.extend(targets.map(service_link));
     links.retain(|link| !service.external_links.contains(link));
 
-    // On its default bridge, Docker refuses a link to anything but a container.
+    // Skip services with a `network_mode`: on its default bridge, Docker only accepts links to
+    // existing containers.
     (!links.is_empty() && service.network_mode.is_empty())
         .then(|| format!("external_links: {}", json!(links)))
 }

@@ -17,8 +17,8 @@ use crate::placement::ServiceChoice;
 use crate::project::{Services, quoted};
 use crate::{Failure, Outcome, cannot_change};
 
-/// Name of this host's Compose file for a project. On a host that lacks it, the name is all that
-/// Compose's error tells the user.
+/// Name of this host's Compose file for a project. The name is descriptive because on a host
+/// without a setup, Compose's "file not found" error is the only hint that the user gets.
 pub(crate) const HOST_FILE: &str = "written-by-weave-compose-setup.yaml";
 /// Name of a Compose file without content; [`crate::render::override_file`] explains it. On a host
 /// without a setup, this is the first file that Compose reports as missing.
@@ -37,7 +37,7 @@ pub(crate) struct SavedProject {
     #[serde(flatten)]
     pub placement: SavedPlacement,
     pub choice: Option<ServiceChoice>,
-    /// This host's line in `x-weave.hosts`.
+    /// This host's key in `x-weave.hosts`.
     pub host: Option<String>,
     /// Services that run on this host.
     pub here: Services,
@@ -45,7 +45,7 @@ pub(crate) struct SavedProject {
     pub elsewhere: Services,
     /// All services that the project had.
     pub services: Services,
-    /// Volumes to which the services of this host can write, as [`Placement::volumes`] spells them.
+    /// Volumes to which this host's services can write, named as in [`Placement::volumes`].
     ///
     /// [`Placement::volumes`]: crate::placement::Placement::volumes
     pub volumes: BTreeSet<String>,
@@ -59,8 +59,8 @@ impl SavedProject {
         read_record(project, placement::FILE_NAME)
     }
 
-    /// Returns the projects that were set up in a directory, by their names. A damaged record names
-    /// no directory.
+    /// Returns the projects that were set up in `directory`, keyed by name. Projects with a damaged
+    /// record are skipped.
     pub fn all_in(directory: &Path) -> BTreeMap<String, Self> {
         let mut all = BTreeMap::new();
 
@@ -131,7 +131,7 @@ pub(crate) fn directory_of(project: &str) -> Result<PathBuf, Failure> {
     })
 }
 
-/// Returns the directory for a project's records, which exists afterwards.
+/// Creates the directory for a project's records if necessary, and returns its path.
 pub(crate) fn create_directory(project: &str) -> Result<PathBuf, Failure> {
     let directory = directory_of(project)?;
     let root = placement::root();

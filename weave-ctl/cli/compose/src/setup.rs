@@ -1,7 +1,8 @@
 //! `weave compose setup` and `undo`.
 //!
-//! An [`ProjectInspection`] reads the project and the host, and makes all decisions. Only its last
-//! two methods change anything.
+//! A [`ProjectInspection`] reads the project and the state of the host, and decides which services
+//! run here and which networks are needed. Nothing is changed until `remove_old_networks` and
+//! `apply` are called, so a deployment can use an inspection as a dry run.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -32,22 +33,23 @@ use crate::{
 /// What the user asks of [`setup`].
 #[derive(Clone, Debug, Default)]
 pub struct SetupRequest {
-    /// Services from the command line. Without any, `x-weave.hosts` decides, or else the previous
-    /// choice.
+    /// Services named on the command line. If there are none, `x-weave.hosts` decides or, failing
+    /// that, the choice of the previous setup.
     pub choice: Option<ServiceChoice>,
-    /// This host's line in `x-weave.hosts`, if its name doesn't tell.
+    /// This host's key in `x-weave.hosts`, for when it cannot be derived from the host name.
     pub host: Option<String>,
-    /// Services that may move or get a replica, although their volumes don't follow.
+    /// Services that the user allows to move or gain a replica, even though their volumes stay
+    /// behind.
     pub new_volumes: Services,
 }
 
 /// Result of [`setup`].
 #[derive(Debug, Default)]
 pub struct SetupSummary {
-    /// File of the project that makes Compose load this host's placement; `None` if the user has to
-    /// name that.
+    /// File in the project that makes Compose load this host's placement; `None` if the user has to
+    /// pass the placement file on the command line.
     pub file: Option<PathBuf>,
-    /// Whether `file` is a file with variables, which Compose reads only in the project's
+    /// Whether `file` is an env file. Compose only reads those when it runs in the project's
     /// directory.
     pub is_env_file: bool,
     /// Names of the project's networks on weave.
@@ -58,7 +60,7 @@ pub struct SetupSummary {
     pub excluded: Services,
     /// Services that must share a host.
     pub groups: Vec<Services>,
-    /// What will not work as it does on one host.
+    /// Warnings about behaviour that will differ from running the project on a single host.
     pub warnings: Vec<String>,
     /// Command line that runs Compose for this project.
     pub compose: Vec<String>,
@@ -117,7 +119,7 @@ impl ProjectInspection {
 
         let previous = SavedProject::read(&project.name)?;
         let host_map = HostMap::find(&files.sources)?;
-        let (line, choice) = choose(
+        let HostChoice { line, choice } = choose(
             &request,
             host_map.as_ref(),
             previous.as_ref(),
@@ -125,24 +127,15 @@ impl ProjectInspection {
             &report,
         )?;
 
-        let profiles = selection.variable("COMPOSE_PROFILES").unwrap_or_default();
-        let mut placement = Placement::new(&project, choice.as_ref(), &profiles, |path| {
-            files.is_copied(path)
-        })?;
-
-        placement
-            .stateful
-            .extend(services_with_image_volumes(&project).await?);
+        let mut placement = place_services(&project, choice.as_ref(), selection, &files).await?;
 
         let directory = selection.project_root()?;
         placement.shorten_paths(&directory);
 
         let mut history = read_history(previous.as_ref(), &project, &report).await?;
-        history.traces_here.extend(match &previous {
-            Some(previous) => placement.excluded_users_of(&previous.volumes),
-            None => placement
-                .excluded_users_of(&volumes_with_data(&project, &placement, &directory).await?),
-        });
+        let traces =
+            services_with_local_data(previous.as_ref(), &project, &placement, &directory).await?;
+        history.traces_here.extend(traces);
 
         let command = format!("{} setup", selection.command());
 
@@ -199,12 +192,13 @@ impl ProjectInspection {
         )
     }
 
-    /// Returns what will not work as it does on one host.
+    /// Returns warnings about behaviour that will differ from running the project on a single host.
     pub fn warnings(&self) -> Vec<String> {
         [self.networks.warnings.as_slice(), &self.placement.warnings].concat()
     }
 
-    /// Names the clients of the services that leave this host, and so lose their addresses.
+    /// Warns about each service that leaves this host and so loses its address, and lists the
+    /// clients that may have cached that address.
     fn warnings_of_lost_addresses(&self) -> Vec<String> {
         let mut warnings = Vec::new();
 
@@ -223,8 +217,8 @@ impl ProjectInspection {
         warnings
     }
 
-    /// Reads the project as Compose will see it on this host. Unlike the first reading, this needs
-    /// the `env_file`s of its services.
+    /// Reads the project with this host's placement applied. Unlike the initial read, this fails if
+    /// the `env_file` of a local service is missing.
     pub async fn read_placed(&self) -> Result<Project, Failure> {
         let draft = draft(&self.host_file())?;
         let profiles = self
@@ -239,8 +233,8 @@ impl ProjectInspection {
             .await
     }
 
-    /// Removes the networks that the project no longer uses here, or that have other settings. None
-    /// of them has containers.
+    /// Removes the networks that the project no longer uses on this host, or whose settings have
+    /// changed. The plan has already checked that they have no containers.
     pub async fn remove_old_networks(&self, env: &Env) -> Outcome {
         for name in &self.networks.outdated {
             engine::remove_network(name).await?;
@@ -315,8 +309,8 @@ impl ProjectInspection {
         })
     }
 
-    /// Finds or creates a network in the cluster, and then in Docker. Returns a warning if it lacks
-    /// something.
+    /// Finds or creates a network in the cluster, and then in Docker. Returns a warning if the
+    /// project asks for IPv6 and the network has none.
     async fn create_network(
         &self,
         planned: &PlannedNetwork,
@@ -353,8 +347,8 @@ impl ProjectInspection {
         result.map(|()| planned.warning_about(&created))
     }
 
-    /// Checks the project as Compose now reads it from these files, because its versions merge
-    /// files differently.
+    /// Checks that Compose really applies the placement when it reads `files`, because versions of
+    /// Compose merge files differently.
     async fn verify(&self, files: &[PathBuf]) -> Outcome {
         let merged = self.compose.read_active(files, []).await?;
 
@@ -381,7 +375,7 @@ impl ProjectInspection {
     }
 }
 
-/// Lets the cluster's network end once nothing else uses it.
+/// Gives up this host's use of a cluster network, which is deleted once nothing else uses it.
 async fn release_network(name: &str, env: &Env) -> Outcome {
     let name = name.parse().map_err(Failure::error)?;
     env.client().send(&ReleaseNetwork { name }).await?;
@@ -389,14 +383,54 @@ async fn release_network(name: &str, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Returns this host's line in `x-weave.hosts`, and its services.
+/// Divides the project's services into this host's and the others, and finds those with local data.
+async fn place_services(
+    project: &Project,
+    choice: Option<&ServiceChoice>,
+    selection: &ProjectSelection,
+    files: &ComposeFiles,
+) -> Result<Placement, Failure> {
+    let profiles = selection.variable("COMPOSE_PROFILES").unwrap_or_default();
+    let mut placement = Placement::new(project, choice, &profiles, |path| files.is_copied(path))?;
+
+    placement
+        .stateful
+        .extend(services_with_image_volumes(project).await?);
+
+    Ok(placement)
+}
+
+/// Returns the services that are excluded from this host, although their volumes have data here.
+async fn services_with_local_data(
+    previous: Option<&SavedProject>,
+    project: &Project,
+    placement: &Placement,
+    directory: &Path,
+) -> Result<Services, Failure> {
+    if let Some(previous) = previous {
+        return Ok(placement.excluded_users_of(&previous.volumes));
+    }
+
+    let volumes = volumes_with_data(project, placement, directory).await?;
+    Ok(placement.excluded_users_of(&volumes))
+}
+
+/// The services that are chosen for this host.
+struct HostChoice {
+    /// This host's key in `x-weave.hosts`; `None` if the project has no such map.
+    line: Option<String>,
+    /// `None` if neither the user nor the project has ever made a choice.
+    choice: Option<ServiceChoice>,
+}
+
+/// Determines this host's services from `x-weave.hosts`, the command line or the previous setup.
 fn choose(
     request: &SetupRequest,
     host_map: Option<&HostMap>,
     previous: Option<&SavedProject>,
     project: &Project,
     report: &Report,
-) -> Result<(Option<String>, Option<ServiceChoice>), Failure> {
+) -> Result<HostChoice, Failure> {
     let Some(host_map) = host_map else {
         if request.host.is_some() {
             bail!("--host needs the key x-weave.hosts, which the project lacks.");
@@ -405,7 +439,10 @@ fn choose(
         let remembered = previous
             .and_then(|saved| saved.choice.clone())
             .map(|choice| choice.within(project));
-        return Ok((None, request.choice.clone().or(remembered)));
+        return Ok(HostChoice {
+            line: None,
+            choice: request.choice.clone().or(remembered),
+        });
     };
 
     if request.choice.is_some() {
@@ -427,14 +464,14 @@ fn choose(
     };
     let line = host_map.line_of(&names)?;
 
-    Ok((
-        Some(line.clone()),
-        Some(ServiceChoice::Only(host_map.services(|host| host == line))),
-    ))
+    Ok(HostChoice {
+        line: Some(line.clone()),
+        choice: Some(ServiceChoice::Only(host_map.services(|host| host == line))),
+    })
 }
 
-/// Refuses a second project name in a directory whose `.env` can refer to the placement of only
-/// one.
+/// Fails if the directory is already set up under another project name and uses `.env` to load the
+/// placement. That file can only refer to the placement of one project.
 fn check_shared_env_file(files: &ComposeFiles, project: &Project, directory: &Path) -> Outcome {
     let others = SavedProject::all_in(directory);
 
@@ -451,8 +488,8 @@ fn check_shared_env_file(files: &ComposeFiles, project: &Project, directory: &Pa
     Ok(())
 }
 
-/// Returns the services whose image gives them an anonymous volume, as far as this host has their
-/// images.
+/// Returns the services whose image declares an anonymous volume. Images that are not on this host
+/// cannot be checked.
 async fn services_with_image_volumes(project: &Project) -> Result<Services, Failure> {
     let mut found = Services::new();
 
@@ -468,8 +505,8 @@ async fn services_with_image_volumes(project: &Project) -> Result<Services, Fail
     Ok(found)
 }
 
-/// Returns the volumes that have data from before the project's first setup, as
-/// [`Placement::volumes`] spells them.
+/// Returns the volumes that contain data from before the project's first setup, named as in
+/// [`Placement::volumes`].
 async fn volumes_with_data(
     project: &Project,
     placement: &Placement,
@@ -488,8 +525,8 @@ async fn volumes_with_data(
     Ok(found)
 }
 
-/// Returns whether a mounted directory has files that did not come with the project, because they
-/// have another owner.
+/// Returns whether a mounted directory contains files that did not come with the project. A file
+/// counts as such if it belongs to neither the project's owner nor the current user.
 fn has_foreign_files(mounted: &Path, project: &Path) -> bool {
     let entries = match fs::read_dir(mounted) {
         Ok(entries) => entries,
@@ -524,7 +561,7 @@ async fn read_history(
         return Ok(history);
     }
 
-    // The project may have run on this host without weave.
+    // This is the first setup, but the project may already have run here without weave.
     let containers = engine::containers(&project.name).await?;
     history.traces_here = containers
         .into_iter()
@@ -653,7 +690,7 @@ pub async fn undo(selection: &ProjectSelection, env: &Env) -> Result<Vec<String>
             });
 
     for project in projects {
-        // Docker may be stopped or uninstalled.
+        // `undo` must also work if Docker is stopped or uninstalled.
         if engine::is_listening() {
             removed.extend(remove_networks_of(&project).await?);
         }
@@ -698,7 +735,7 @@ async fn remove_networks_of(project: &str) -> Result<Vec<String>, Failure> {
 
     let mut removed = Vec::new();
     for (name, network) in engine::networks(&[]).await? {
-        // Another project may share a network.
+        // Keep networks that still have containers, as another project may be sharing them.
         if network.project == project && !network.settings.is_empty() && !network.has_containers {
             engine::remove_network(&name).await?;
             removed.push(format!("the network {name}"));

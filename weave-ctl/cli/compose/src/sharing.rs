@@ -1,10 +1,11 @@
-//! Finds what services share that no network carries between hosts. No I/O.
+//! Finds services that must run on the same host, because they share something that a network
+//! cannot carry, such as a volume or a namespace. This module does no I/O.
 
 use std::path::Path;
 
 use crate::project::{Project, Service, Services, join, quoted};
 
-/// Something that two services can share only on one host.
+/// A pair of services that must run on the same host, and the resource that they share.
 #[derive(Debug)]
 pub(crate) struct ServiceTie {
     pub services: [String; 2],
@@ -14,14 +15,14 @@ pub(crate) struct ServiceTie {
 }
 
 impl ServiceTie {
-    /// Returns whether either end is among these services.
+    /// Returns whether either of the two tied services is in `services`.
     pub fn touches(&self, services: &Services) -> bool {
         self.services.iter().any(|name| services.contains(name))
     }
 }
 
-/// Returns the ties of the `active` services. `is_copied` says whether a path comes to each host
-/// with the project.
+/// Returns the ties of the `active` services. `is_copied` tells whether a path is copied to every
+/// host along with the project, in which case sharing it is no tie.
 pub(crate) fn ties(
     project: &Project,
     active: &Services,
@@ -60,10 +61,12 @@ pub(crate) fn ties(
     ties
 }
 
-/// Returns the key by which a service uses a part of the container of the service `name`.
+/// Returns the Compose key, such as `volumes_from`, by which `service` uses the volumes or a
+/// namespace of `target`, whose name is `name`.
 fn reference(service: &Service, name: &str, target: &Service) -> Option<&'static str> {
-    let mut lenders = service.volumes_from.iter();
-    if lenders.any(|value| refers_to(value, name, target) || value.split(':').next() == Some(name))
+    let mut volume_sources = service.volumes_from.iter();
+    if volume_sources
+        .any(|value| refers_to(value, name, target) || value.split(':').next() == Some(name))
     {
         return Some("volumes_from");
     }
@@ -91,7 +94,7 @@ fn refers_to(value: &str, name: &str, target: &Service) -> bool {
     }
 }
 
-/// Returns a volume or directory that one of two services can write, and the other read.
+/// Returns a volume or directory that both services mount, and that at least one of them can write.
 fn shared_volume<'a>(
     project: &Project,
     pair: [&'a Service; 2],
@@ -101,9 +104,9 @@ fn shared_volume<'a>(
 
     for (source, mount) in &first {
         for (other_source, other_mount) in &second {
-            let (a, b) = (Path::new(source), Path::new(other_source));
+            let a = Path::new(source);
+            let b = Path::new(other_source);
             let is_written = mount.is_writable() || other_mount.is_writable();
-
             let is_nested = a.starts_with(b) || b.starts_with(a);
 
             if is_written && is_nested && !is_copied(a) && !is_copied(b) {
@@ -115,7 +118,7 @@ fn shared_volume<'a>(
     None
 }
 
-/// Returns the sets of services that ties connect.
+/// Groups the services that are tied to each other, directly or through other services.
 pub(crate) fn groups(ties: &[ServiceTie]) -> Vec<Services> {
     let mut groups = Vec::<Services>::new();
 
@@ -132,34 +135,46 @@ pub(crate) fn groups(ties: &[ServiceTie]) -> Vec<Services> {
     groups
 }
 
-/// Returns one warning for each way in which `active` services see only their own host.
+/// Returns warnings about `active` services whose settings limit them to their own host.
 pub(crate) fn warnings(project: &Project, active: &Services) -> Vec<String> {
-    let mut warnings = Vec::new();
-    let mut warn = |applies: fn(&Service) -> bool, text: &str| {
-        let found = active
-            .iter()
-            .filter(|name| project.services.get(*name).is_some_and(applies));
-        let names = join(found, ", ");
-        if !names.is_empty() {
-            warnings.push(format!("{names}: {text}"));
-        }
-    };
+    let warnings = [
+        warning(
+            project,
+            active,
+            |service| ["host", "bridge", "default"].contains(&service.network_mode.as_str()),
+            "network_mode keeps a service off weave, so it reaches the others only at their hosts' published ports.",
+        ),
+        warning(
+            project,
+            active,
+            uses_traefiks_provider,
+            "Traefik's Docker provider sees only the containers of its own host. Run labelled services on Traefik's host, or \
+             route to them by name (docs/guides/reverse-proxy.md).",
+        ),
+        warning(
+            project,
+            active,
+            |service| has_dockers_socket(service) && !is_traefik(service),
+            "Docker's socket shows only the containers of one host. Run such a service beside those that it manages.",
+        ),
+    ];
 
-    warn(
-        |service| ["host", "bridge", "default"].contains(&service.network_mode.as_str()),
-        "network_mode keeps a service off weave, so it reaches the others only at their hosts' published ports.",
-    );
-    warn(
-        uses_traefiks_provider,
-        "Traefik's Docker provider sees only the containers of its own host. Run labelled services on Traefik's host, or \
-         route to them by name (docs/guides/reverse-proxy.md).",
-    );
-    warn(
-        |service| has_dockers_socket(service) && !is_traefik(service),
-        "Docker's socket shows only the containers of one host. Run such a service beside those that it manages.",
-    );
+    warnings.into_iter().flatten().collect()
+}
 
-    warnings
+/// Returns `text` after the names of the `active` services to which it `applies`, if there are any.
+fn warning(
+    project: &Project,
+    active: &Services,
+    applies: fn(&Service) -> bool,
+    text: &str,
+) -> Option<String> {
+    let found = active
+        .iter()
+        .filter(|name| project.services.get(*name).is_some_and(applies));
+    let names = join(found, ", ");
+
+    (!names.is_empty()).then(|| format!("{names}: {text}"))
 }
 
 fn has_dockers_socket(service: &Service) -> bool {

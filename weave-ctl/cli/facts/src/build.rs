@@ -2,7 +2,7 @@
 
 /// Versions of the formats that this program reads and writes (docs/reference/versions.md).
 pub struct FormatVersions {
-    /// What hosts say to each other.
+    /// The wire protocol between hosts.
     pub protocol: u32,
     /// The data directory and backups.
     pub data: u32,
@@ -48,7 +48,7 @@ pub fn describe() -> String {
     )
 }
 
-/// Returns the reason why this program lacks its BPF programs, if it does.
+/// Returns an explanation if this binary was built without its BPF programs.
 pub fn missing_bpf() -> Option<String> {
     weave_embedded::BPF_OBJECT
         .bytes()

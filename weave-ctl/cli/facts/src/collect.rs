@@ -89,56 +89,67 @@ pub(super) async fn collect(env: &Env) -> Observations {
         facts.data = data(&env.paths.data_dir);
     }
 
-    if let Ok(nl) = Netlink::current().await
-        && let Ok(links) = nl.links().await
-    {
-        interfaces(&mut facts, report.as_ref(), &links);
-        if let Some(bridge) = &mut facts.bridge {
-            accept_filters(bridge, &nl, &links).await;
-        }
-
-        if report.is_some() && root {
-            let records = container::all_records(&env.client(), TIMEOUT).await;
-            facts.owners = owners(&records);
-            facts.failed_attempts = failed_attempts(&records).await;
-            facts.cut_off = cut_off(records).await;
-        }
-
-        // A report without `process` comes from Weave Net, which does not create these firewall
-        // rules.
-        if root
-            && report
-                .as_ref()
-                .is_some_and(|report| report.process.is_some())
-        {
-            let checked = firewall(&mut facts, env, &nl, &links, report.as_ref());
-            if let Err(late) = time_limit::within(TIMEOUT, "nft", checked).await {
-                facts.port_rules = PortRules::Unchecked(late.to_string());
-            }
-        }
-
-        if no_daemon {
-            let exists = |index| links.iter().any(|link| link.index == index);
-            let stale = attach::stale_pins(&env.paths.bpf_dir, exists);
-            facts.stale_pins = stale.map(|pin| pin.display().to_string()).collect();
-            facts.port_users = port_users(env);
-        }
-
-        if let Some(ipam) = report.as_ref().and_then(|report| report.ipam.as_ref()) {
-            let bridges = own_bridges(env, report.as_ref());
-            let ours: Vec<&str> = bridges.iter().map(String::as_str).collect();
-            facts.overlap = route_overlap(&nl, Some(&ipam.range), &ours).await;
-            facts.ipv6_overlap = route_overlap(&nl, ipam.ipv6_prefix.as_deref(), &ours).await;
-        }
-    }
+    add_network_facts(&mut facts, env, report.as_ref(), no_daemon).await;
 
     Observations { report, facts }
 }
 
-/// Takes the ports that have their BPF program as a tc filter off the list of those without one.
+/// Adds the facts about interfaces, containers, the firewall and routes. Does nothing if the host's
+/// interfaces cannot be listed.
+async fn add_network_facts(
+    facts: &mut HostFacts,
+    env: &Env,
+    report: Option<&Report>,
+    no_daemon: bool,
+) {
+    let Ok(nl) = Netlink::current().await else {
+        return;
+    };
+    let Ok(links) = nl.links().await else {
+        return;
+    };
+
+    interfaces(facts, report, &links);
+    if let Some(bridge) = &mut facts.bridge {
+        accept_filters(bridge, &nl, &links).await;
+    }
+
+    if report.is_some() && facts.root {
+        let records = container::all_records(&env.client(), TIMEOUT).await;
+        facts.owners = owners(&records);
+        facts.failed_attempts = failed_attempts(&records).await;
+        facts.cut_off = cut_off(records).await;
+    }
+
+    // Skip the firewall if the report has no `process`. It then comes from Weave Net, which does
+    // not create the rules that are checked here.
+    if facts.root && report.is_some_and(|report| report.process.is_some()) {
+        let checked = firewall(facts, env, &nl, &links, report);
+        if let Err(late) = time_limit::within(TIMEOUT, "nft", checked).await {
+            facts.port_rules = PortRules::Unchecked(late.to_string());
+        }
+    }
+
+    if no_daemon {
+        let stale = attach::stale_pins(&env.paths.bpf_dir, |index| {
+            links.iter().any(|link| link.index == index)
+        });
+        facts.stale_pins = stale.map(|pin| pin.display().to_string()).collect();
+        facts.port_users = port_users(env);
+    }
+
+    if let Some(ipam) = report.and_then(|report| report.ipam.as_ref()) {
+        let bridges = own_bridges(env, report);
+        let ours: Vec<&str> = bridges.iter().map(String::as_str).collect();
+        facts.overlap = route_overlap(&nl, Some(&ipam.range), &ours).await;
+        facts.ipv6_overlap = route_overlap(&nl, ipam.ipv6_prefix.as_deref(), &ours).await;
+    }
+}
+
+/// Removes from `without_program` the ports whose BPF program is attached as a tc filter.
 async fn accept_filters(bridge: &mut BridgeFacts, nl: &Netlink, links: &[Link]) {
-    // New containers have the program as a filter, which the daemon replaces at a rate of one a
-    // second.
+    // A new container starts out with a tc filter instead of a TCX link. The daemon converts only
+    // one filter per second, so finding one is not a fault.
     for link in links {
         if bridge.without_program.contains(&link.name)
             && let Ok(true) = nl
@@ -207,7 +218,8 @@ async fn firewall(
         let Some(link) = links.iter().find(|link| link.name == underlay.name) else {
             continue;
         };
-        // A TCX link runs before all filters.
+        // Look for filters that run after weave's program. If weave has no filter here it uses a
+        // TCX link, which runs before all filters.
         let filters = nl
             .filter_priorities(link.index, weave_netlink::TcDirection::Ingress)
             .await
@@ -253,8 +265,8 @@ async fn fetch_report(client: &DaemonClient) -> (Option<Report>, ControlResponse
     (None, answer)
 }
 
-/// Number of files that a process has open, and its soft limit. The report cannot tell, as it needs
-/// a free descriptor.
+/// Returns the number of files that a process has open, and its soft limit. This is read from
+/// `/proc` because a daemon that is out of descriptors cannot serve its report.
 fn open_files(pid: i32) -> Option<(u64, u64)> {
     let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
     let limit = limits
@@ -331,19 +343,19 @@ fn interfaces(facts: &mut HostFacts, report: Option<&Report>, links: &[Link]) {
 
     let fast = report.and_then(|report| report.fast_datapath.as_ref());
     let without_program = fast
-        // With clsact the filters of single interfaces are not checked.
+        // Only check programs attached with TCX. Per-interface clsact filters are not inspected.
         .filter(|fast| facts.root && fast.program.loaded && fast.attach == "tcx")
         .map(|fast| {
-            let mut lacking: Vec<_> = ports
+            let mut missing: Vec<_> = ports
                 .iter()
                 .filter(|name| lacks_program(name, hooks_of_port(name)))
                 .cloned()
                 .collect();
             if fast.open_vswitch.is_none() {
                 let underlays = fast.underlay.iter().map(|underlay| underlay.name.clone());
-                lacking.extend(underlays.filter(|name| lacks_program(name, &[Hook::Underlay])));
+                missing.extend(underlays.filter(|name| lacks_program(name, &[Hook::Underlay])));
             }
-            lacking
+            missing
         });
 
     facts.bridge = Some(BridgeFacts {
@@ -353,9 +365,12 @@ fn interfaces(facts: &mut HostFacts, report: Option<&Report>, links: &[Link]) {
     });
 }
 
-/// Finds the running containers without their address or their route in one of their subnets. The
-/// kernel removes that route together with the interface or the address, and when the interface
-/// goes down. It stays if a container moves its address to a bridge of its own, which is no fault.
+/// Finds the running containers that have lost their address or their route in one of their
+/// subnets.
+///
+/// The route is a good indicator: the kernel removes it when the interface or address is deleted or
+/// the interface goes down. It survives if a container deliberately moves its address to a bridge
+/// of its own.
 async fn cut_off(records: Vec<Record>) -> Vec<CutOff> {
     let mut found = Vec::new();
     for record in records {
@@ -366,7 +381,8 @@ async fn cut_off(records: Vec<Record>) -> Vec<CutOff> {
             && let Ok(present) = underlay::addresses(&nl).await
             && let addresses = record.networks()
             && let Some(lost) = addresses.iter().find(|own| {
-                // A container that may send from other addresses may also give up its own.
+                // A container that is allowed to use other source addresses may have removed its
+                // own on purpose, so only check its route.
                 (*record.sources() == Sources::None
                     && !record.inherited.contains(own)
                     && present.iter().all(|(_, ip)| *ip != own.ip()))
@@ -385,7 +401,7 @@ async fn cut_off(records: Vec<Record>) -> Vec<CutOff> {
     found
 }
 
-/// Finds the addresses that Docker containers on weave's networks have tried to reach in vain.
+/// Finds the addresses that Docker containers on weave's networks have tried and failed to reach.
 async fn failed_attempts(records: &[Record]) -> Vec<FailedAttempt> {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
     let mut found = Vec::new();
@@ -450,7 +466,7 @@ fn hooks_of_port(name: &str) -> &'static [Hook] {
     }
 }
 
-/// Returns whether an interface lacks one of these BPF programs.
+/// Returns whether one of these BPF programs is missing from an interface.
 fn lacks_program(name: &str, hooks: &[Hook]) -> bool {
     // A program whose state is unknown does not count as missing.
     hooks
@@ -505,13 +521,16 @@ mod tests {
     #[test]
     fn damaged_and_missing_data_files() {
         let dir = tempfile::tempdir().unwrap();
+
         assert_eq!(data(dir.path()), DataFileState::Absent);
         assert!(
             !dir.path().join(store::FILE_NAME).exists(),
             "the check must not create the file"
         );
+
         drop(Store::open(dir.path().join(store::FILE_NAME)).unwrap());
         assert_eq!(data(dir.path()), DataFileState::Good);
+
         fs::write(dir.path().join(store::FILE_NAME), "this is not a database").unwrap();
         assert!(matches!(data(dir.path()), DataFileState::Bad(why) if why.contains("damaged")));
     }
@@ -524,7 +543,9 @@ mod tests {
         for name in ["port-7", "underlay-8", "other"] {
             fs::write(links_dir.join(name), "").unwrap();
         }
-        let stale = Vec::from_iter(attach::stale_pins(dir.path(), |index| index == 8));
+
+        let stale: Vec<_> = attach::stale_pins(dir.path(), |index| index == 8).collect();
+
         assert_eq!(stale, [links_dir.join("port-7")]);
     }
 }

@@ -1,4 +1,4 @@
-//! Docker containers that need a port of WeaveDNS.
+//! Finds Docker containers that compete with WeaveDNS for its port.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
@@ -12,7 +12,8 @@ use weave_doctor::facts::DnsConflicts;
 /// Time limit for all requests to Docker.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the conflicts of the containers that Docker describes in time.
+/// Finds containers that cannot start because WeaveDNS uses their port, and containers that send
+/// their queries to another server instead of WeaveDNS. Returns partial results if Docker is slow.
 pub(super) async fn find(dns: &Dns) -> DnsConflicts {
     let mut found = DnsConflicts::default();
     if dns.taken.is_empty() && dns.sockets.iter().all(|socket| socket.port() != PORT) {
@@ -61,8 +62,8 @@ fn collides(binding: &Value, socket: SocketAddrV4) -> bool {
     overlaps && text(&binding["HostPort"]).parse() == Ok(socket.port())
 }
 
-/// Returns whether a running container expects WeaveDNS at an address that another server has
-/// taken. A container without weave's domain may want that other server, so it doesn't count.
+/// Returns whether a running container expects WeaveDNS at an address where another server listens.
+/// Containers that don't use weave's domain are ignored, as they may want that other server.
 fn is_misled(container: &Value, dns: &Dns) -> bool {
     let config = &container["HostConfig"];
     let mut domains = items(&config["DnsSearch"]).chain([&container["Config"]["Domainname"]]);

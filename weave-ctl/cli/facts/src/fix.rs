@@ -1,4 +1,4 @@
-//! Repairs of `weave doctor --fix`, each with its result in one line.
+//! The repairs that `weave doctor --fix` performs. Each reports its result in one line.
 
 use std::path::Path;
 
@@ -66,8 +66,8 @@ async fn replug(port: &str, bridge: &str) -> Result<String, NetError> {
     let link = nl.link(port).await?;
     let bridge = nl.link(bridge).await?;
 
-    // The hairpin mode is kept. An interface outside any bridge has no mode to keep, and gets
-    // hairpin mode if it leads to a container.
+    // Preserve the port's hairpin mode. If the interface is not on any bridge, enable hairpin mode
+    // when it leads to a container.
     let hairpin = link
         .port
         .map_or(port.starts_with(HOST_END), |port| port.hairpin);

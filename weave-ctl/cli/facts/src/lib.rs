@@ -1,5 +1,8 @@
-//! The I/O of `weave doctor`: collects the facts about this host that `weave-doctor` judges, and
-//! applies its repairs. Also collects the archive of `weave bugreport`.
+//! The I/O behind `weave doctor` and `weave bugreport`.
+//!
+//! This crate gathers the daemon's report and the state of this host into `Observations`, passes
+//! them to the checks in `weave-doctor`, and applies the repairs that those suggest. The
+//! `bugreport` module collects an archive of diagnostic output.
 
 #[macro_use]
 extern crate weave_client;
@@ -21,8 +24,9 @@ use weave_types::paths::Paths;
 
 /// Delay before findings that may be temporary are checked again.
 const RECHECK_DELAY: Duration = Duration::from_secs(3);
-/// Interval and maximum number of checks whether repairs have taken effect.
+/// Interval between checks of whether repairs have taken effect.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of those checks.
 const MAX_CHECKS: usize = 10;
 
 async fn check(env: &Env) -> (Observations, Vec<Finding>) {
@@ -38,7 +42,8 @@ pub async fn checked_twice(env: &Env) -> (Observations, Vec<Finding>) {
     confirm(observations, findings, env).await
 }
 
-/// Runs the checks again if a finding may be temporary, and drops those that have gone.
+/// Repeats the checks if any finding may be temporary, and keeps such findings only if both runs
+/// report them.
 async fn confirm(
     observations: Observations,
     findings: Vec<Finding>,

@@ -5,13 +5,14 @@ use std::fs;
 
 use weave_doctor::facts::PortUser;
 
-/// State of a listening TCP socket, and of an unconnected UDP socket, in `/proc/net`.
+/// State of a listening TCP socket in `/proc/net`.
 pub(super) const LISTEN: &str = "0A";
+/// State of an unconnected UDP socket in `/proc/net`.
 pub(super) const UNCONNECTED: &str = "07";
 
-/// Ports out of `ports` that have a socket of `protocol` (`TCP` or `UDP`) in this state, each with
-/// its process if that can be determined. The sockets of the `standby` process are left out,
-/// because it keeps them for the daemon.
+/// Returns which of `ports` have a socket of `protocol` (`TCP` or `UDP`) in `state`, each with the
+/// owning process if that can be determined. Sockets of the `standby` process are ignored, because
+/// it keeps them open on the daemon's behalf.
 pub(super) fn users(
     protocol: &str,
     state: &str,
@@ -84,12 +85,14 @@ mod tests {
         let tcp_port = listener.local_addr().unwrap().port();
         let udp_port = socket.local_addr().unwrap().port();
         let us = format!("process {} (", std::process::id());
+
         for (protocol, state, port) in [("TCP", LISTEN, tcp_port), ("UDP", UNCONNECTED, udp_port)] {
             let found = users(protocol, state, [port], None).remove(0);
             assert_eq!(found.port, format!("{protocol} port {port}"));
             let who = found.who.unwrap();
             assert!(who.starts_with(&us), "{who}");
         }
+
         drop(listener);
         assert_eq!(users("TCP", LISTEN, [tcp_port], None), []);
     }
@@ -97,6 +100,7 @@ mod tests {
     #[test]
     fn parsing_of_proc_net() {
         let line = "   0: 0100007F:1A7F 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4711 1";
+
         assert_eq!(socket(line, LISTEN), Some((6783, 4711)));
         assert_eq!(socket(line, UNCONNECTED), None);
         assert_eq!(socket("  sl  local_address rem_address   st", LISTEN), None);

@@ -36,7 +36,7 @@ fn volume_of(container: &Value) -> Option<ServiceVolume> {
     })
 }
 
-/// Returns the name or path of a mount whose data are meant to last, and stay on this host.
+/// Returns the name or path of a mount if it stores persistent data that is local to this host.
 fn local_data(mount: &Value) -> Option<&str> {
     match mount["Type"].as_str()? {
         "bind" => mount["Source"]
@@ -60,10 +60,12 @@ mod tests {
 
     use super::*;
 
+    fn volume(name: &str) -> Value {
+        json!({"Type": "volume", "Driver": "local", "Name": name, "RW": true})
+    }
+
     #[test]
     fn only_writable_lasting_data_count() {
-        let volume =
-            |name: &str| json!({"Type": "volume", "Driver": "local", "Name": name, "RW": true});
         for (mount, counts) in [
             (volume("shop_data"), true),
             (volume(&"a".repeat(64)), false),
@@ -82,6 +84,7 @@ mod tests {
         ] {
             let mut container = json!({"Id": "1", "Labels": {"com.docker.compose.service": "db"}, "Mounts": [mount]});
             assert_eq!(volume_of(&container).is_some(), counts, "{container}");
+
             container["Labels"]["weave.volumes"] = json!("ignore");
             assert_eq!(volume_of(&container), None);
         }

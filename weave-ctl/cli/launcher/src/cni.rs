@@ -20,10 +20,10 @@ const OLD_PROGRAM: &str = "weave-plugin-";
 /// Network configuration of Weave Net before 2.5.
 const OLD_CONFIG: &str = "10-weave.conf";
 
-/// Writes the plugin, and its network configuration unless there is one.
+/// Installs the plugin, and writes its network configuration unless one already exists.
 ///
 /// # Errors
-/// If this build lacks the plugin, or a file can't be written.
+/// If this binary was built without the plugin, or a file can't be written.
 pub fn install(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
     install_program(bin_dir)?;
     remove(&conf_dir.join(OLD_CONFIG))?;
@@ -35,7 +35,7 @@ pub fn install(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
         let config = config.display();
         note(&format!("{config} already exists and was left unchanged"));
     } else {
-        // The configuration comes last: as soon as it exists, runtimes run the plugin.
+        // Write the configuration last, because runtimes call the plugin as soon as it exists.
         replace(&config, default_config().as_bytes(), 0o644)?;
     }
 
@@ -59,7 +59,8 @@ fn install_program(bin_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Replaces Weave Net's plugin, if it is installed. It knows neither labels nor named networks.
+/// Replaces Weave Net's plugin if it is installed, because it supports neither labels nor named
+/// networks.
 pub(crate) fn upgrade(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
     let target = fs::read_link(bin_dir.join(PLUGINS[0])).unwrap_or_default();
     if !target.to_string_lossy().contains(OLD_PROGRAM) {
@@ -74,8 +75,9 @@ pub(crate) fn upgrade(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
     install_program(bin_dir)
 }
 
-/// Returns Weave Net's standard configuration with the capabilities of weave's plugin; `None` for
-/// any other file. The version stays, so that Weave Net can still use it.
+/// If `file` is Weave Net's standard configuration, returns its text with the capabilities of
+/// weave's plugin added. The CNI version is left unchanged, so that Weave Net can still use the
+/// file.
 fn with_capabilities(file: &Path) -> Option<String> {
     let mut config: Value = serde_json::from_slice(&fs::read(file).ok()?).ok()?;
     if config["cniVersion"] != WEAVE_NET_VERSION {
@@ -91,15 +93,15 @@ fn with_capabilities(file: &Path) -> Option<String> {
     Some(format!("{config:#}\n"))
 }
 
-/// Gives weave's network configuration the CNI version of Weave Net, whose plugin refuses later
-/// ones. Weave Net would keep the file as it is.
+/// Lowers the CNI version in weave's network configuration to the one that Weave Net supports.
+/// Weave Net would not rewrite the file itself, and its plugin rejects newer versions.
 pub(crate) fn downgrade(conf_dir: &Path) -> io::Result<()> {
     let file = conf_dir.join(CONFIG);
     let Some(mut config) = read_json::<Value>(&file) else {
         return Ok(());
     };
 
-    // Weave Net and its forks give the plugin a name, and weave doesn't.
+    // Recognise our own file by the missing plugin name, which Weave Net and its forks always set.
     let plugin = &config["plugins"][0];
     let is_ours = plugin["type"] == PLUGINS[0] && plugin["name"].is_null();
     if !is_ours || config["cniVersion"] != VERSION {
@@ -119,7 +121,7 @@ fn capabilities() -> Value {
 /// # Errors
 /// If a file can't be removed.
 pub fn uninstall(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
-    // The configuration goes first: without it, runtimes do not look for the plugin.
+    // Remove the configuration first, so that runtimes stop looking for the plugin.
     let config = conf_dir.join(CONFIG);
     if fs::read_to_string(&config).is_ok_and(|text| text.contains(PLUGINS[0])) {
         remove(&config)?;
@@ -129,7 +131,7 @@ pub fn uninstall(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
         remove(&bin_dir.join(name))?;
     }
 
-    // Binaries of Weave Net 2, to which the names above were links.
+    // Also remove Weave Net 2's versioned binaries, which the plugin names used to link to.
     let old = fs::read_dir(bin_dir)
         .into_iter()
         .flatten()

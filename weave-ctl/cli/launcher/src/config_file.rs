@@ -20,7 +20,7 @@ pub(crate) fn load(path: &Path) -> Result<Layer, Error> {
         Err(error) if error.kind() == ErrorKind::NotFound && !path.is_symlink() => {
             return Ok(Layer::default());
         }
-        // This includes a loop of symbolic links.
+        // A loop of symbolic links ends up here too, so `find_untrusted` never recurses endlessly.
         Err(error) => return Err(unreadable(path, error)),
         Ok(_) => {}
     }

@@ -39,8 +39,8 @@ async fn engine_with_data(record: &PluginRecord) -> Result<Option<&EngineUrl>, D
 }
 
 impl ExportDestination {
-    /// Finds the place. This comes before the daemon is stopped, so that a failure leaves the host
-    /// in the cluster.
+    /// Determines where Weave Net will look for its state. Call this before stopping the daemon, so
+    /// that a failure leaves the host in the cluster.
     pub(super) async fn find(env: &Env, db_prefix: Option<&str>) -> Result<Self, Failure> {
         if DaemonLock::holder(&env.paths.run_dir).is_none()
             && daemon_responds(&env.client().without_waiting()).await
@@ -48,7 +48,8 @@ impl ExportDestination {
             bail!("Weave Net is already running; stop it first with its 'weave stop'");
         }
 
-        // A daemon that doesn't answer must not keep a host from going back.
+        // Limit the wait and ignore errors, because a hung daemon must not block the return to
+        // Weave Net.
         let report =
             weave_client::within(REPORT_TIMEOUT, env.client().without_waiting().report()).await;
         if report.is_ok_and(|report| report.cluster.is_some_and(|cluster| cluster.locked)) {
@@ -59,7 +60,8 @@ impl ExportDestination {
         }
 
         if let Some(prefix) = db_prefix {
-            // With a prefix other than its own, Weave Net would read its old file, and crash.
+            // Require the file to exist. With a wrong prefix, Weave Net would read its outdated
+            // file and crash.
             let file = absolute(Path::new(&format!("{prefix}data.db")));
             if !file.is_file() {
                 let file = file.display();
@@ -88,42 +90,48 @@ impl ExportDestination {
         ))
     }
 
-    /// Copies the state file here, unless that has been done. Returns the name of the place.
+    /// Copies the state file to this destination, unless an earlier run already has. Returns a
+    /// description of the destination for the user.
     async fn deliver(&self, export: &ExportedStateFile) -> Result<String, Failure> {
         let place = match self {
             Self::Container(_) => format!("the container {DATA_CONTAINER}"),
             Self::File(path) => path.display().to_string(),
             Self::DataDirectory => export.path.display().to_string(),
         };
-        let failed = |why: &dyn std::fmt::Display| {
-            failure!(
-                "cannot copy {} to {place}: {why}. Do not launch Weave Net before this command has succeeded",
-                export.path.display()
-            )
-        };
 
         if export.copied_to != place {
-            let content = std::fs::read(&export.path).map_err(|why| failed(&why))?;
-            match self {
-                Self::Container(docker) => {
-                    let directory = format!("/{DATA_CONTAINER}");
-                    let copied =
-                        copy_into(docker, DATA_CONTAINER, &directory, "weavedata.db", &content)
-                            .await;
-                    copied.map_err(|why| failed(&why))?;
-                }
-                Self::File(path) => replace_private(path, &content).map_err(|why| failed(&why))?,
-                Self::DataDirectory => {}
-            }
-            export.set_copied_to(&place).map_err(|why| failed(&why))?;
+            self.copy(export, &place).await.map_err(|why| {
+                failure!(
+                    "cannot copy {} to {place}: {why}. Do not launch Weave Net before this command has succeeded",
+                    export.path.display()
+                )
+            })?;
         }
         Ok(place)
     }
+
+    /// Copies the state file to this destination, and records that it was copied to `place`.
+    async fn copy(&self, export: &ExportedStateFile, place: &str) -> Result<(), String> {
+        let content = std::fs::read(&export.path).map_err(|why| why.to_string())?;
+        match self {
+            Self::Container(docker) => {
+                let directory = format!("/{DATA_CONTAINER}");
+                let copied =
+                    copy_into(docker, DATA_CONTAINER, &directory, "weavedata.db", &content).await;
+                copied.map_err(|why| why.to_string())?;
+            }
+            Self::File(path) => replace_private(path, &content).map_err(|why| why.to_string())?,
+            Self::DataDirectory => {}
+        }
+
+        export.set_copied_to(place).map_err(|why| why.to_string())
+    }
 }
 
-/// Writes the state for Weave Net. Then removes BPF programs, firewall rules and the standby
-/// process that answers Docker in the daemon's absence, but not the bridge and the interfaces of
-/// containers. The daemon must have exited.
+/// Prepares this host for Weave Net. The daemon must have exited.
+///
+/// This exports the state, and removes the BPF programs, the firewall rules and the standby process
+/// that answers Docker while no daemon runs. The bridge and the containers' interfaces are kept.
 pub(super) async fn prepare(env: &Env, destination: &ExportDestination) -> Outcome {
     let run_dir = &env.paths.run_dir;
     crate::restart::end_standby(run_dir);
@@ -165,7 +173,8 @@ pub(super) async fn prepare(env: &Env, destination: &ExportDestination) -> Outco
         );
     }
 
-    // With this module, ESP is decrypted before the firewall rule by which Weave Net recognizes it.
+    // This module decrypts ESP before the packets reach the firewall rule that Weave Net relies on
+    // to recognize them.
     if Path::new("/sys/module/esp4_offload").exists() {
         note(
             "If Weave Net has a password, run 'rmmod esp4_offload' first: its fast datapath receives nothing with that module.",

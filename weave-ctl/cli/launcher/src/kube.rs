@@ -1,5 +1,5 @@
-//! `weave kube`: entry point of the DaemonSet's container (control.md 5.6). Prepares the node,
-//! determines the options from the environment and the API server.
+//! `weave kube`: entry point of the DaemonSet's container (control.md 5.6). It prepares the node,
+//! and derives the daemon's options from the environment and the API server.
 //!
 //! [`migrate`] replaces Weave Net's DaemonSet from a workstation, and [`rollback`] lets Weave Net
 //! return to a node.
@@ -36,19 +36,19 @@ const SYSCTLS: [&str; 4] = [
     "ipv4/ip_forward",
     "bridge/bridge-nf-call-iptables",
     "bridge/bridge-nf-call-ip6tables",
-    // Otherwise a segment outside the window reaches the pod untranslated, and the pod resets the
-    // connection.
+    // Without this, conntrack does not translate TCP segments outside the window, and the pod
+    // answers them with a reset.
     "netfilter/nf_conntrack_tcp_be_liberal",
 ];
 
 /// Directory below which weave's pods see the node's directories for CNI.
 const HOST_ROOT: &str = "/host";
-/// Interval between checks whether Weave Net has ended. The node has no network from then until
-/// weave runs.
+/// Interval between checks of whether Weave Net has exited. It is short because the node has no pod
+/// network from that moment until weave runs.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// File in the data directory that exists if the password of the last run only authenticated the
-/// nodes.
+/// Marker file in the data directory. It records that the last run used its password only to
+/// authenticate nodes, and left pod traffic unencrypted.
 const UNENCRYPTED: &str = "pods-unencrypted";
 const OPEN: &str = "WARNING: this cluster has no password, so everyone who reaches TCP 6783 can join. Once no node runs Weave \
     Net, run: kubectl -n kube-system patch secret weave-net -p \"stringData: {password: '$(openssl rand -hex 32)'}\"";
@@ -108,8 +108,8 @@ fn is_password_option(word: &str) -> bool {
     name.starts_with("password") || name.starts_with("no-password")
 }
 
-/// Waits while Weave Net's daemon still runs, and may give out addresses. `kubectl weave migrate`
-/// starts weave's pod before the old one has ended, to keep the gap between them short.
+/// Waits for Weave Net's daemon to exit, since it may allocate addresses until then. `kubectl weave
+/// migrate` starts weave's pod before the old one has exited, to keep the outage short.
 fn wait_for_weave_net_to_end(data_dir: &Path) {
     if placeholder::is_weave_net_running(data_dir) {
         note("Waiting for Weave Net to end");
@@ -134,7 +134,7 @@ fn install_cni_plugin() -> Outcome {
     cni::install(&on_node(CONF_DIR), &on_node(BIN_DIR)).map_err(failed)
 }
 
-/// Returns the content of the Secret with which this node has last run.
+/// Returns the saved content of the cluster's Secret, as of this node's last run.
 fn last_secret(env: &Env) -> Option<ClusterSecret> {
     let directories = vec![env.paths.data_dir.clone()];
     Some(ClusterSecret {
@@ -143,7 +143,8 @@ fn last_secret(env: &Env) -> Option<ClusterSecret> {
     })
 }
 
-/// Sets the password, and returns the options that say what it protects.
+/// Stores the cluster's password in `env`, and returns the daemon options that follow the Secret
+/// and control whether pod traffic is encrypted.
 fn protect(
     settings: &KubeSettings,
     source: &KubePasswordSource,
@@ -170,7 +171,8 @@ fn protect(
         None => note(OPEN),
     }
 
-    // If this fails, a start without the API server encrypts.
+    // Remember the choice for starts at which the API server is unreachable. Errors are ignored,
+    // because a missing marker safely defaults to encryption.
     let _ = if encrypts {
         std::fs::remove_file(marker)
     } else {
@@ -227,8 +229,8 @@ fn prepare_kernel() -> Outcome {
 
     let mut settings = Vec::from(SYSCTLS.map(|name| (net.join(name), "1")));
     if std::env::var("IPALLOC_RANGE6").is_ok_and(|range| !["", "none"].contains(&range.trim())) {
-        // A router ignores advertisements unless it is told otherwise, so the node would lose its
-        // default route.
+        // With forwarding enabled, Linux ignores router advertisements unless `accept_ra` is 2. Set
+        // that first, or the node would lose its default route.
         let interfaces = std::fs::read_dir(net.join("ipv6/conf"));
         for entry in interfaces.into_iter().flatten().flatten() {
             let name = entry.file_name();

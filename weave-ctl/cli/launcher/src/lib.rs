@@ -1,7 +1,9 @@
-//! The life of the daemon on this host: its configuration and keys, its start, supervision and
-//! stop, and the removal of all that it has created.
+//! Manages the daemon on this host: its configuration and keys, its start, supervision and stop,
+//! and the removal of everything that it has created.
 //!
-//! This code runs in the process of a command, because it must work when no daemon does.
+//! Most modules implement one command, such as `launch`, `stop`, `reset` or `backup`. They share
+//! the saved configuration, `launch::layers::ConfigLayers`. This code runs in the command's own
+//! process, because it must work when no daemon is running.
 
 #[macro_use]
 extern crate weave_client;

@@ -28,7 +28,8 @@ pub fn reader(selection: &LogSelection, env: &Env) -> Result<Command, Failure> {
     let paths = &env.paths;
     let file = env.paths.log();
     if File::open(&file).is_err() {
-        // Other users can read neither the file nor the service's journal.
+        // Without access to the file, require root: other users cannot read the service's journal
+        // either.
         super::need_root()?;
     }
 

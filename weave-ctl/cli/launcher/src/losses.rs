@@ -1,4 +1,9 @@
-//! Warnings and advice for a reset, a removal or a purge. None of them needs a running daemon.
+//! Tells the user what a reset, an uninstall or a purge will destroy, and what is left for them to
+//! do.
+//!
+//! `confirm` and `report` list the losses: the containers' network, the host's key and its saved
+//! data. `advice` names the cleanup that the rest of the cluster needs. None of this requires a
+//! running daemon.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write as _};
@@ -16,11 +21,12 @@ use weave_operations::container;
 use crate::launch::saved;
 use crate::{Env, Failure, Outcome, note, stop};
 
-/// Time limit for the names of containers, as the daemon may hang.
+/// Time limit for asking the daemon for container names, since the daemon may be hung.
 const TIMEOUT: Duration = Duration::from_secs(3);
 const RECOVER: &str = "NOTE: this host is the only admin. To replace it, run 'weave recover' with the recovery key on another host.";
 const FREE_ADDRESSES: &str = "NOTE: if this host had peers and won't return, run 'weave rmpeer' for it on one of them to free its addresses.";
-/// weave keeps no list of projects, and one that is down has no containers by which to find it.
+/// Printed whenever Docker may be installed. weave cannot tell whether it applies, because a
+/// project that is down has no containers by which to find it.
 const UNDO_COMPOSE: &str = "NOTE: a Compose project can't start without weave after 'weave compose setup'. \
     Run 'weave compose undo' in its directory. If weave is uninstalled, delete the file that says \
     \"Written by 'weave compose setup'\", and weave's line in .env if there is one.";
@@ -94,7 +100,7 @@ async fn of_dependent_containers(env: &Env) -> BTreeSet<String> {
             .into_iter()
             .collect();
 
-    // Only the daemon knows the sandboxes of other runtimes.
+    // Ask the daemon as well, because only it knows the sandboxed containers of other runtimes.
     for record in container::all_records(&env.client().without_waiting(), TIMEOUT).await {
         let labels = record.container.labels;
         if labels.is_some_and(|labels| labels.workload.egress.is_some()) {
@@ -108,9 +114,10 @@ async fn of_dependent_containers(env: &Env) -> BTreeSet<String> {
 /// State that a departing host leaves behind in its cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClusterLeftovers {
-    /// The host is revoked, or a clone of the one that owns its key and addresses.
+    /// Nothing is left, because the host is revoked, or is a clone whose key and addresses belong
+    /// to the original.
     Nothing,
-    /// The host hands its addresses over.
+    /// Only the key remains a member, because the host hands its addresses over.
     Key,
     KeyAndAddresses,
 }
@@ -143,7 +150,8 @@ fn may_have_docker(env: &Env) -> bool {
     engine.is_some_and(|engine| !engine.is_missing_socket())
 }
 
-/// Only a running daemon can tell a clone from its original, so the advice names that exception.
+/// Returns the advice to revoke this host. It mentions clones as an exception, because without a
+/// running daemon we cannot tell whether this host is one.
 fn advise_revocation(host: &str) -> String {
     format!(
         "NOTE: this host's key stays a member of the cluster. Unless the host will return or is a clone of another, \
@@ -152,8 +160,8 @@ fn advise_revocation(host: &str) -> String {
 }
 
 fn key_to_revoke(credentials: &Credentials) -> Option<String> {
-    // An ephemeral host is removed by itself, and revoking it would end the token of its whole
-    // group.
+    // Don't suggest revoking an ephemeral host. It is removed automatically, and revoking it would
+    // invalidate the token of its whole group.
     let is_ephemeral = credentials.own()?.lease.is_some();
     let is_alone = roles_of_others(credentials)?.is_empty();
     (!is_ephemeral && !is_alone).then(|| credentials.key.public().to_string())

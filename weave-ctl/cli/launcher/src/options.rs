@@ -23,15 +23,15 @@ use super::restart::{self, RunningDaemon};
 use super::{Env, Failure, Outcome, block_on, launch, need_root, note};
 use crate::config_file;
 
-/// Time within which everything must work again after a change, and the interval between two
-/// checks.
+/// Time within which everything must work again after a change.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval between checks during that time.
 const RECOVERY_POLL: Duration = Duration::from_millis(200);
 /// Time limit for one report of the daemon.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the configuration of the last start, or of the first one to come, including the defaults
-/// that are computed.
+/// Returns the configuration of the last start, including computed defaults. If the host has never
+/// started, returns the configuration that a first start would use.
 ///
 /// # Errors
 /// If the user is not root, or the configuration can't be read.
@@ -116,7 +116,8 @@ fn add_computed_defaults(effective: &mut Layer, options: &LaunchOptions, report:
         fill(effective, key, value, OptionOrigin::Default);
     }
 
-    // Layers express `ipv6` as a prefix.
+    // The layers store `ipv6` as the prefix `ipalloc-range6`, so derive its value and origin from
+    // that.
     let prefix = effective.entries.get("ipalloc-range6");
     let origin = prefix.map_or(OptionOrigin::Default, |entry| entry.origin.clone());
     fill(effective, "ipv6", json!(options.ipv6().is_some()), origin);
@@ -212,7 +213,7 @@ pub fn check(path: Option<&Path>, env: &Env) -> Outcome {
     }
     let path = path.unwrap_or(&env.config_file);
 
-    // Only root can compare the file with what this host has.
+    // Only root can read the saved options. For other users, the file is checked on its own.
     let running = saved::read(&env.paths).ok().flatten();
     let wanted = ConfigLayers {
         file: config_file::read(path)?,
@@ -220,12 +221,13 @@ pub fn check(path: Option<&Path>, env: &Env) -> Outcome {
     };
     let options = launch::checked(&wanted, env)?;
 
-    // Other users can't read private keys.
+    // Only check the TLS files as root, because other users can't read the private keys.
     if need_root().is_ok() {
         launch::check_tls(&options.proxy, options.docker_api.as_ref())?;
     }
 
-    // A line that is overridden now counts again after `options unset`.
+    // Also validate the lines that are currently overridden, as they take effect after `options
+    // unset`.
     let mut unshadowed = wanted.clone();
     unshadowed
         .managed
@@ -325,12 +327,12 @@ fn apply(
 /// Returns what a change must not break: the hosts that this one reaches, and Docker's proxy and
 /// plugin unless `options` turn them off. `None` if the daemon does not answer.
 fn working(env: &Env, options: &LaunchOptions) -> Option<BTreeSet<String>> {
-    // The change may have moved the control address.
+    // Look up the control address again, because the change may have moved it.
     let mut env = env.clone();
     env.follow_daemon();
     let report = report(&env)?;
 
-    // A host has a route only while the connections to it carry traffic.
+    // Use routes as the measure, because a peer only has one while traffic can reach it.
     let mut working: BTreeSet<_> = report
         .router
         .unicast_routes

@@ -19,8 +19,8 @@ fn split(text: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// Checks an address for a token, and returns its IP address unless it is a name. Loopback is
-/// allowed, as the end of a tunnel.
+/// Validates an address for a join token. Returns the IP address, or `None` for a host name.
+/// Loopback is allowed, because the joining host may connect through a tunnel.
 pub(crate) fn check(text: &str) -> Result<Option<IpAddr>, String> {
     // A token is secret, so the message must not repeat it.
     if text.contains(TOKEN_PREFIX) {
@@ -116,6 +116,7 @@ mod tests {
         ] {
             assert_eq!(check_advertised(text, &[]), Ok(()));
         }
+
         assert!(check("127.0.0.1:7000").is_ok());
     }
 

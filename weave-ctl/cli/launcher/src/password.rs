@@ -50,7 +50,7 @@ pub(crate) fn ask(prompt: &str) -> io::Result<Password> {
     hidden.local_flags.remove(LocalFlags::ECHO);
     let mut stderr = io::stderr();
 
-    // Echo is off before the prompt appears, so that no typed character is shown.
+    // Turn off echo before showing the prompt, so that no typed character is ever visible.
     tcsetattr(&stdin, SetArg::TCSAFLUSH, &hidden)?;
     write!(stderr, "{prompt}")?;
 

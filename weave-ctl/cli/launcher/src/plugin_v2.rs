@@ -1,5 +1,9 @@
 //! `weave plugin-v2-launch`: entrypoint of the managed Docker plugin (control.md 4.10). Determines
 //! the daemon's options and then becomes the daemon.
+//!
+//! On its first start, the plugin asks Docker for the swarm's managers and uses them as its peers.
+//! Later starts resume the saved peers. Other settings come from the plugin's environment
+//! variables.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -16,8 +20,9 @@ use super::{Env, Outcome, block_on, need_root, note};
 
 /// Name of the command. Only the plugin's entry point uses it, so the help does not mention it.
 pub(super) const COMMAND: &str = "plugin-v2-launch";
-/// File that marks a restart: the daemon has already run with the swarm's hosts as its peers. It
-/// then uses the saved peers, because Docker does not answer while it restarts.
+/// Marker file that shows that the daemon has already run with the swarm's hosts as its peers. If
+/// it exists, the saved peers are used, because Docker's API does not answer while Docker is
+/// starting its plugins.
 const SENTINEL: &str = "/restart.sentinel";
 /// Data directory, below the root of the host.
 const DATA_DIR: &str = "var/lib/weave";
@@ -147,50 +152,53 @@ fn arguments(
     info: &DockerSwarmInfo,
     lookup: impl Fn(&str) -> Option<String>,
 ) -> Vec<String> {
-    let variable_or =
-        |name: &str, default: &str| lookup(name).unwrap_or_else(|| default.to_owned());
     let nickname = std::fs::read_to_string(root.join("etc/hostname")).unwrap_or_default();
     let nickname = [info.name.as_str(), nickname.trim()]
         .into_iter()
         .find(|name| !name.is_empty());
 
-    let mut args = vec!["launch".to_owned(), "--foreground".to_owned()];
-    let mut set = |name: &str, value: &str| args.push(format!("--{name}={value}"));
-    set("port", "6783");
-    set(
-        "http-addr",
-        &variable_or("WEAVE_HTTP_ADDR", "127.0.0.1:6784"),
-    );
-    set(
-        "status-addr",
-        &variable_or("WEAVE_STATUS_ADDR", "0.0.0.0:6782"),
-    );
-    set("log-level", &variable_or("LOG_LEVEL", "info"));
-    set("ipalloc-range", range);
-    set("data-dir", &root.join(DATA_DIR).display().to_string());
-    set("docker-api", "");
-    set("plugin-v2", "true");
-    set("plugin-mesh-socket", "");
+    let http_addr = lookup("WEAVE_HTTP_ADDR").unwrap_or_else(|| "127.0.0.1:6784".to_owned());
+    let status_addr = lookup("WEAVE_STATUS_ADDR").unwrap_or_else(|| "0.0.0.0:6782".to_owned());
+    let log_level = lookup("LOG_LEVEL").unwrap_or_else(|| "info".to_owned());
+
+    let mut args = vec![
+        "launch".to_owned(),
+        "--foreground".to_owned(),
+        flag("port", "6783"),
+        flag("http-addr", &http_addr),
+        flag("status-addr", &status_addr),
+        flag("log-level", &log_level),
+        flag("ipalloc-range", range),
+        flag("data-dir", &root.join(DATA_DIR).display().to_string()),
+        flag("docker-api", ""),
+        flag("plugin-v2", "true"),
+        flag("plugin-mesh-socket", ""),
+    ];
     if let Some(nickname) = nickname {
-        set("nickname", nickname);
+        args.push(flag("nickname", nickname));
     }
     if lookup("WEAVE_MULTICAST").is_some() {
-        set("plugin-v2-multicast", "true");
+        args.push(flag("plugin-v2-multicast", "true"));
     }
 
     args.push("--no-dns".to_owned());
-    // The peers of the last run are saved with the addresses.
+    // After a restart, reconnect to the peers that the last run has saved.
     if start == PluginStart::Again {
         args.push("--resume".to_owned());
     }
 
     args.extend(
-        variable_or("EXTRA_ARGS", "")
+        lookup("EXTRA_ARGS")
+            .unwrap_or_default()
             .split_whitespace()
             .map(str::to_owned),
     );
     args.extend(info.peers());
     args
+}
+
+fn flag(name: &str, value: &str) -> String {
+    format!("--{name}={value}")
 }
 
 #[cfg(test)]
@@ -200,18 +208,22 @@ mod tests {
 
     use super::*;
 
+    fn vars(name: &str) -> Option<String> {
+        match name {
+            "WEAVE_MULTICAST" => Some("1".to_owned()),
+            "EXTRA_ARGS" => Some("--conn-limit 3  --no-discovery".to_owned()),
+            _ => None,
+        }
+    }
+
     #[test]
     fn arguments_for_the_daemon() {
         // Response of Docker 20.10 on a worker.
         let info: DockerSwarmInfo = serde_json::from_value(json!({"Name": "h2", "Swarm": {"NodeAddr": "172.30.0.2",
             "RemoteManagers": [{"NodeID": "x", "Addr": "172.30.0.1:2377"}, {"NodeID": "y", "Addr": "172.30.0.2:2377"}]}}))
         .unwrap();
-        let vars = |name: &str| match name {
-            "WEAVE_MULTICAST" => Some("1".to_owned()),
-            "EXTRA_ARGS" => Some("--conn-limit 3  --no-discovery".to_owned()),
-            _ => None,
-        };
         let root = Path::new("/nowhere");
+
         let args = arguments(root, "10.40.0.0/16", PluginStart::First, &info, vars);
         let line = args.join(" ");
         for part in [
@@ -222,6 +234,7 @@ mod tests {
         ] {
             assert!(line.contains(part), "{line}");
         }
+
         let restarted = arguments(
             root,
             "10.40.0.0/16",
@@ -231,6 +244,7 @@ mod tests {
         )
         .join(" ");
         assert!(restarted.ends_with(" --no-dns --resume"), "{restarted}");
+
         let none: DockerSwarmInfo =
             serde_json::from_value(json!({"Swarm": {"RemoteManagers": null}})).unwrap();
         assert!(none.peers().is_empty());

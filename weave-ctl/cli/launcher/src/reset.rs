@@ -31,9 +31,9 @@ use super::launch::saved;
 use super::losses::ClusterLeftovers;
 use super::{Env, Failure, Outcome, Paths, losses, need_root, note, stop};
 
-/// Maximum wait until another host confirms that it has the addresses, and the interval between two
-/// checks.
+/// How long to wait for another host to confirm that it has taken over this host's addresses.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between checks for that confirmation.
 const HANDOVER_POLL: Duration = Duration::from_millis(20);
 /// Timeout for the daemon's graceful shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -70,6 +70,33 @@ pub async fn reset(settings: &ResetSettings, env: &Env) -> Outcome {
         losses::report(env).await;
     }
 
+    let networks = leave_cluster(env, running).await;
+
+    let mut network_lock = None;
+    // Docker can only remove the network while its plugin answers, so do this before stopping the
+    // daemon.
+    if running || standby::is_running(&paths.run_dir) {
+        network_lock = stop::remove_network(env, KeepFor::RunningContainers).await;
+    }
+    stop::stop_daemon(paths, STOP_TIMEOUT).await?;
+    drop(network_lock);
+    super::restart::free_dns_port(paths);
+
+    end_standby_unless_needed(env);
+    remove_plugin_sockets(env);
+
+    // The lock prevents a launch during the removal.
+    let lock = DaemonLock::acquire(&paths.run_dir).map_err(Failure::error)?;
+    warn_on_error(disconnect_members(&networks).await);
+    remove_all(paths, &env.bridge).await;
+    warn_on_error(saved::forget(paths));
+    drop(lock);
+    Ok(())
+}
+
+/// Hands this host's addresses to a peer if possible, and tells the user what else the cluster
+/// needs. Returns the named networks that the daemon knew.
+async fn leave_cluster(env: &Env, running: bool) -> Vec<NamedNetwork> {
     let client = env.client().without_waiting();
     let limit = if running {
         STOP_TIMEOUT
@@ -80,11 +107,12 @@ pub async fn reset(settings: &ResetSettings, env: &Env) -> Outcome {
     let report = report.ok().and_then(Result::ok).unwrap_or_default();
     let is_on_hold = report.restore().is_some();
 
-    // The addresses of a clone belong to its original.
-    let is_excluded = report
+    // A host that the cluster rejects has nothing to hand over. It is either revoked, or a clone
+    // whose addresses belong to the original.
+    let is_rejected = report
         .cluster
         .is_some_and(|cluster| cluster.exclusion.is_some());
-    let remains = if is_excluded {
+    let remains = if is_rejected {
         ClusterLeftovers::Nothing
     } else if running {
         ClusterLeftovers::Key
@@ -95,12 +123,12 @@ pub async fn reset(settings: &ResetSettings, env: &Env) -> Outcome {
         note(&line);
     }
 
-    if is_on_hold && !is_excluded {
+    if is_on_hold && !is_rejected {
         note(
             "WARNING: a restored host that is on hold hands no addresses over. If it will not return, run 'weave rmpeer' for it on another one",
         );
     } else if running
-        && !is_excluded
+        && !is_rejected
         && let Some(why) = hand_over(&env.client()).await
     {
         note(&format!(
@@ -108,16 +136,16 @@ pub async fn reset(settings: &ResetSettings, env: &Env) -> Outcome {
         ));
     }
 
-    let mut network_lock = None;
-    // Docker removes the network only if its plugin answers.
-    if running || standby::is_running(&paths.run_dir) {
-        network_lock = stop::remove_network(env, KeepFor::RunningContainers).await;
-    }
-    stop::stop_daemon(paths, STOP_TIMEOUT).await?;
-    drop(network_lock);
-    super::restart::free_dns_port(paths);
+    report.networks
+}
 
-    // In a container, no process outlives this command.
+/// Ends the standby process, unless Docker still has weave networks and needs it to answer for
+/// them.
+fn end_standby_unless_needed(env: &Env) {
+    let paths = &env.paths;
+
+    // Foreground mode means that we run in a container, where the process could not outlive this
+    // command.
     if standby::is_needed_by_docker(paths) && !env.foreground {
         note(
             "NOTE: Docker still has weave networks, so weave-standby keeps running for it. \
@@ -129,15 +157,6 @@ pub async fn reset(settings: &ResetSettings, env: &Env) -> Outcome {
     } else {
         super::restart::end_standby(&paths.run_dir);
     }
-    remove_plugin_sockets(env);
-
-    // The lock prevents a launch during the removal.
-    let lock = DaemonLock::acquire(&paths.run_dir).map_err(Failure::error)?;
-    warn_on_error(disconnect_members(&report.networks).await);
-    remove_all(paths, &env.bridge).await;
-    warn_on_error(saved::forget(paths));
-    drop(lock);
-    Ok(())
 }
 
 /// Removes the sockets of Docker's plugins, except those on which systemd or the standby process
@@ -152,8 +171,8 @@ pub(super) fn remove_plugin_sockets(env: &Env) {
     }
 }
 
-/// Deletes the interfaces on named networks. Those of Docker's plugin would otherwise be
-/// reconnected at the next launch, when their subnets may belong to other networks.
+/// Deletes the containers' interfaces on named networks. Otherwise the next launch would reconnect
+/// the interfaces of Docker's plugin, although their subnets may belong to other networks by then.
 async fn disconnect_members(networks: &[NamedNetwork]) -> Result<(), NetError> {
     let nl = Netlink::current().await?;
     for link in nl.links().await? {
@@ -175,8 +194,8 @@ fn is_on_network(networks: &[NamedNetwork], ip: IpAddr) -> bool {
         .any(|network| IpNetwork::from(network.subnet).contains(ip))
 }
 
-/// Gives the addresses of this host to another one, and waits for its confirmation. Returns the
-/// reason of a failure.
+/// Gives this host's addresses to another host, and waits for its confirmation. Returns the reason
+/// if the handover fails.
 async fn hand_over(client: &DaemonClient) -> Option<String> {
     let reply = client.request("DELETE", "/peer", &[]).await.ok()?;
     if reply.status == 503 {
@@ -215,16 +234,16 @@ pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError>
 
 /// Removes the devices and IPsec settings by which the kernel reaches other hosts.
 pub(super) async fn remove_tunnels(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
-    // The VXLAN devices go first: without IPsec policies and firewall rules they would send
-    // unencrypted packets.
+    // Delete the VXLAN devices first, because without IPsec policies and firewall rules they would
+    // send unencrypted packets.
     weave_host_net::ovs_devices::remove(nl).await?;
     if let Some(bridge) = nl.find_link(bridge).await? {
         bridge::delete_vxlans(nl, &bridge).await?;
     }
 
     if let Ok(xfrm) = Xfrm::open(nl.ns()).await {
-        // A VXLAN device that is no longer attached to the bridge was not deleted above, but the
-        // BPF programs still send through it.
+        // Also delete VXLAN devices that were detached from the bridge. They were missed above, but
+        // the BPF programs still send through them.
         for (policy, _) in xfrm.policies().unwrap_or_default() {
             let device = nl.find_link(&vxlan_name(policy.remote.port())).await?;
             if let Some(device) = device.filter(|device| device.master.is_none()) {
@@ -243,7 +262,8 @@ pub(super) async fn remove_filters_and_rules(nl: &Netlink, bridge: &str) -> Resu
     warn_on_error(weave_container_net::container_guard::remove_all(nl).await);
 
     for link in nl.links().await? {
-        // The qdisc of a container's port goes with the port, and is slow to delete.
+        // Leave the qdisc on containers' ports. It is slow to delete, and disappears with the port
+        // anyway.
         if bridge::is_port(&link.name) {
             remove_bpf_filters(&link.name);
         } else {
@@ -327,6 +347,7 @@ mod tests {
             bpf_dir: bpf_dir.clone(),
         };
         assert!(!has_data(&paths));
+
         for path in [
             "data/weave.redb",
             "data/weavedata.db",
@@ -340,6 +361,7 @@ mod tests {
             std::fs::write(path, "x").unwrap();
         }
         assert!(has_data(&paths));
+
         remove_files(&paths);
         assert!(!has_data(&paths) && !bpf_dir.exists());
         assert_eq!(std::fs::read_dir(&run_dir).unwrap().count(), 0);

@@ -43,8 +43,8 @@ const MESH_DRIVER: &str = "weavemesh";
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for the list of connections: a daemon that hangs must not delay its stop.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Age in seconds at which the connections of a new daemon have settled: at the earliest, and at
-/// the latest.
+/// Range of uptimes, in seconds, in which the connections of a new daemon settle. Before its start
+/// they never count as settled, and after its end they always do.
 const SETTLING: std::ops::Range<u64> = 2..10;
 /// Timeout for a killed daemon to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,7 +58,8 @@ pub enum StopPurpose<'a> {
     Shutdown,
     /// Another launch, until which the fast path keeps forwarding.
     Relaunch,
-    /// A launch of Weave Net 2, with this `--db-prefix` unless its script launches it.
+    /// A launch of Weave Net 2. `db_prefix` is the `--db-prefix` that it will use, or `None` if its
+    /// own script launches it.
     WeaveNet { db_prefix: Option<&'a str> },
     /// The removal of the package.
     Uninstall,
@@ -76,16 +77,7 @@ pub async fn stop(purpose: StopPurpose<'_>, env: &Env) -> Outcome {
     };
 
     if purpose == StopPurpose::Uninstall {
-        let warnings = losses::warnings(env).await;
-        for line in [
-            warnings,
-            losses::advice(env, ClusterLeftovers::KeyAndAddresses),
-        ]
-        .concat()
-        {
-            // Package scripts discard standard error, so this goes to standard output.
-            out(&format!("{line}\n"));
-        }
+        warn_of_uninstall(env).await;
     }
 
     let mut network_lock = None;
@@ -101,7 +93,8 @@ pub async fn stop(purpose: StopPurpose<'_>, env: &Env) -> Outcome {
         warn_of_leases(purpose, report);
     }
 
-    // Docker removes the network only if its plugin answers.
+    // Docker can only remove a network while its plugin answers, so do this before stopping the
+    // daemon.
     if purpose == StopPurpose::Uninstall && (is_running || standby::is_running(&env.paths.run_dir))
     {
         network_lock = remove_all_networks(env).await;
@@ -119,14 +112,7 @@ pub async fn stop(purpose: StopPurpose<'_>, env: &Env) -> Outcome {
             }
             end_daemon(&env.paths.run_dir, KEEP_TRAFFIC, STOP_TIMEOUT).await?
         }
-        _ => {
-            let ended = stop_daemon(&env.paths, STOP_TIMEOUT).await?;
-            // Without a run directory, no daemon has run since the boot.
-            if presence::has_data(&env.paths) {
-                let _ = std::fs::write(env.paths.run_dir.join(weave_daemon::STOP_FILE), "");
-            }
-            ended
-        }
+        _ => stop_for_good(env).await?,
     };
     drop(network_lock);
 
@@ -154,6 +140,29 @@ pub async fn stop(purpose: StopPurpose<'_>, env: &Env) -> Outcome {
     }
 }
 
+/// Tells the user what uninstalling weave will break. Package scripts discard standard error, so
+/// this prints to standard output.
+async fn warn_of_uninstall(env: &Env) {
+    let warnings = losses::warnings(env).await;
+    let advice = losses::advice(env, ClusterLeftovers::KeyAndAddresses);
+
+    for line in warnings.iter().chain(&advice) {
+        out(&format!("{line}\n"));
+    }
+}
+
+/// Stops the daemon, and records that the stop was deliberate. Returns whether a daemon was
+/// running.
+async fn stop_for_good(env: &Env) -> Result<bool, Failure> {
+    let ended = stop_daemon(&env.paths, STOP_TIMEOUT).await?;
+
+    // Ignore errors: the run directory is missing if no daemon has run since the boot.
+    if presence::has_data(&env.paths) {
+        let _ = std::fs::write(env.paths.run_dir.join(weave_daemon::STOP_FILE), "");
+    }
+    Ok(ended)
+}
+
 /// What ends the old daemon in a restart.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum EndedBy {
@@ -161,8 +170,8 @@ pub(super) enum EndedBy {
     Systemd,
 }
 
-/// Prepares a launch that follows at once. Ends the daemon like `stop --keep-traffic`, unless
-/// systemd will.
+/// Prepares for a launch that follows immediately. Ends the daemon like `stop --keep-traffic`,
+/// unless systemd is going to end it.
 pub(super) async fn before_restart(env: &Env, ended_by: EndedBy) -> Outcome {
     if let Some(report) = settled_report(env).await {
         warn_of_sleeve(&report);
@@ -173,7 +182,7 @@ pub(super) async fn before_restart(env: &Env, ended_by: EndedBy) -> Outcome {
     Ok(())
 }
 
-/// Warns if this host is ephemeral, or such hosts depend on it.
+/// Warns if this host is ephemeral, or is the lease server of ephemeral hosts.
 fn warn_of_leases(purpose: StopPurpose<'_>, report: &Report) {
     let Some(cluster) = &report.cluster else {
         return;
@@ -194,8 +203,8 @@ fn warn_of_leases(purpose: StopPurpose<'_>, report: &Report) {
     }
 }
 
-/// Returns the daemon's report. One that has just started is first given time to return to the fast
-/// path, as all its connections begin on sleeve.
+/// Returns the daemon's report. If the daemon has only just started, this first waits for its
+/// connections to move to the fast path, because they all begin on sleeve, the userspace transport.
 async fn settled_report(env: &Env) -> Option<Report> {
     let client = env.client().without_waiting();
     while let Ok(report) = within(REPORT_TIMEOUT, client.report()).await {
@@ -213,7 +222,7 @@ async fn settled_report(env: &Env) -> Option<Report> {
     None
 }
 
-/// Warns about the connections whose traffic needs the daemon.
+/// Warns about traffic that is forwarded in userspace, and so pauses while the daemon is stopped.
 fn warn_of_sleeve(report: &Report) {
     let neighbours = report
         .router
@@ -337,8 +346,8 @@ async fn remove_all_networks(env: &Env) -> Option<NetworkLock> {
     lock.ok().flatten()
 }
 
-/// Waits until the daemon does not work on Docker's network. Returns `None` if the lock's file
-/// cannot be opened.
+/// Acquires the lock on Docker's network, waiting while the daemon works on it. Returns `None` if
+/// the lock file cannot be opened.
 async fn lock_network(run_dir: &Path) -> Option<NetworkLock> {
     loop {
         if let Some(lock) = NetworkLock::try_acquire(run_dir).ok()? {
@@ -400,7 +409,8 @@ async fn end_daemon(
     let until = Instant::now() + timeout;
     loop {
         ended |= end_process(run_dir, first_signal, timeout).await?;
-        // A daemon that was just being started has no lock yet.
+        // Repeat until the supervisor is gone, because a daemon that it was just starting may not
+        // hold the lock yet.
         if !supervisor::is_running(run_dir) || Instant::now() > until {
             return Ok(ended);
         }
@@ -411,8 +421,8 @@ async fn end_daemon(
 /// Returns the process ID of the daemon.
 ///
 /// # Errors
-/// If the daemon runs in another PID namespace: the number in its lock file then means another
-/// process here.
+/// If the daemon runs in another PID namespace, because the PID in its lock file would then refer
+/// to an unrelated process here.
 pub(super) fn own_daemon(run_dir: &Path) -> Result<Option<i32>, Failure> {
     match DaemonLock::holder(run_dir) {
         Some(pid) if is_foreign(run_dir, pid) => Err(Failure::error(
@@ -490,9 +500,11 @@ mod tests {
             // The line of output shows that the trap is set.
             let mut line = [0];
             std::io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut line).unwrap();
+
             let stopped = end_daemon(dir.path(), Signal::SIGTERM, Duration::from_millis(200)).await;
             let _ = child.kill();
             child.wait().unwrap();
+
             assert_eq!(stopped, Ok(true), "{script}");
             assert_eq!(
                 end_daemon(dir.path(), Signal::SIGTERM, STOP_TIMEOUT).await,

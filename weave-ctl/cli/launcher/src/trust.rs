@@ -1,4 +1,8 @@
 //! Tokens, recovery keys, and the requests that change who belongs to a cluster (cli.md 4.18).
+//!
+//! `invite` turns an `Invitation` into an `IssuedToken`, with which new hosts can find this one and
+//! join. The other functions withdraw a token, revoke a host, or make this host an admin with the
+//! recovery key.
 
 use std::io::{self, IsTerminal as _};
 use std::path::Path;
@@ -29,8 +33,8 @@ pub(crate) fn recovery_text(key: &SecretKey) -> String {
     format!("{RECOVERY_PREFIX}{}", Hex::from(key.clone()))
 }
 
-/// Reads a text from a file; for `-` or none, from standard input, at a terminal without showing
-/// it.
+/// Reads a secret from a file or, if `file` is `None` or `-`, from standard input. At a terminal it
+/// prompts without echo.
 pub(crate) fn read_secret(
     file: Option<&Path>,
     what: &str,
@@ -110,17 +114,18 @@ async fn known_addresses(
 pub struct Invitation {
     /// Number of hosts that can join.
     pub uses: u32,
-    /// Whether they become admins.
+    /// Whether the joining hosts become admins.
     pub is_admin: bool,
-    /// Absence after which they are removed; `None` for permanent hosts.
+    /// How long the hosts may be unreachable before they are removed; `None` for permanent hosts.
     pub absence: Option<Duration>,
-    /// Projects to which they are limited; empty for no limit.
+    /// Compose projects to which the hosts are limited; empty for no limit.
     pub projects: Vec<String>,
-    /// Networks that they may use besides those of their projects.
+    /// Networks that the hosts may use in addition to the networks of their projects.
     pub networks: Vec<String>,
     /// How long the token is valid.
     pub lifetime: Duration,
-    /// Where they reach this host, as `HOST[:PORT]`; empty for all of its known addresses.
+    /// Addresses at which the hosts reach this one, as `HOST[:PORT]`; empty for all its known
+    /// addresses.
     pub addresses: Vec<String>,
 }
 

@@ -29,9 +29,9 @@ pub fn leading(args: &[String]) -> Result<(Requested, &[String]), Failure> {
     Ok((addresses?, rest))
 }
 
-/// Returns whether the text has the form of an address argument: four groups of one to three
-/// digits, `/`, one or two digits, or an IPv6 address, `/` and up to three digits, optionally after
-/// `ip:` or `net:`; or `net:default`, or `network:NAME`.
+/// Returns whether the text looks like an address argument: `net:default`, `network:NAME`, or an
+/// IPv4 or IPv6 CIDR that may be preceded by `ip:` or `net:`. The numbers are not checked for their
+/// range.
 fn is_address(text: &str) -> bool {
     text == "net:default" || text.starts_with("network:") || looks_like_cidr(without_kind(text))
 }
@@ -57,8 +57,8 @@ fn without_kind(text: &str) -> &str {
     rest.unwrap_or(text)
 }
 
-/// Returns the reason to refuse superfluous arguments. It names an address that lacks its prefix
-/// length.
+/// Returns the error message for unexpected arguments. If one of them is an address without a
+/// prefix length, the message points that out.
 pub fn unexpected_arguments(rest: &[String], default_reason: &str) -> String {
     match rest
         .iter()
@@ -94,10 +94,16 @@ pub fn line<T: Copy + Into<IpNetwork>>(addresses: &[T]) -> String {
 mod tests {
     use super::*;
 
+    fn plain(text: &str) -> Wanted {
+        Wanted::Exact(text.parse().unwrap())
+    }
+
+    fn net(text: &str) -> Wanted {
+        Wanted::Any(Some(text.parse().unwrap()))
+    }
+
     #[test]
     fn leading_arguments() {
-        let plain = |t: &str| Wanted::Exact(t.parse().unwrap());
-        let net = |t: &str| Wanted::Any(Some(t.parse().unwrap()));
         for (args, addresses, left) in [
             ("c", vec![Wanted::Any(None)], "c"),
             (
@@ -128,6 +134,7 @@ mod tests {
         ] {
             let args: Vec<String> = args.split(' ').map(str::to_owned).collect();
             let (found, rest) = leading(&args).unwrap();
+
             assert_eq!((found, rest.join(" ")), (addresses, left.to_owned()));
         }
     }

@@ -59,7 +59,7 @@ pub async fn attach(
     settings: AttachSettings,
     env: &Env,
 ) -> Result<Vec<IpNetwork>, Failure> {
-    // The namespace stays open until the daemon has answered.
+    // Keep the namespace open until the daemon has answered.
     let running = container::find(text, env).await??;
     let nl = Netlink::current().await?;
     if running.opened.ns.id() == nl.ns().id() {
@@ -146,7 +146,7 @@ fn report(changed: Changed) -> Vec<IpNetwork> {
     changed.addresses
 }
 
-/// MTU from `WEAVE_MTU`; 0 stands for the bridge's MTU.
+/// Returns the MTU from `WEAVE_MTU`, or 0 to use the bridge's MTU.
 fn mtu(env: &Env) -> Result<u32, Failure> {
     match env.mtu() {
         None | Some("auto") => Ok(0),

@@ -1,5 +1,7 @@
-//! Finds the container that a user names: by `netns:` or `pid:`, through Docker, in the daemon's
-//! records, which know the names of Compose and Kubernetes, or through podman (cli.md 4.8).
+//! Finds the container that a user names (cli.md 4.8).
+//!
+//! The name is tried in this order: as a `netns:` or `pid:` path, in Docker, in the daemon's
+//! records (which know Compose and Kubernetes names), and in podman.
 
 use std::collections::BTreeSet;
 
@@ -53,8 +55,9 @@ impl ResolvedContainer {
         }
     }
 
-    /// Returns the container as the target of a request to the daemon. Of its labels only
-    /// `weave.egress` matters, so the others need not be valid.
+    /// Returns the container as the target of a request to the daemon. Only the label
+    /// `weave.egress` is passed on, so that an invalid value of another label cannot make the
+    /// request fail.
     pub async fn target(&self) -> Result<Target, Error> {
         let mut record = Record::of_namespace(&self.opened).await?;
 
@@ -108,7 +111,7 @@ pub(super) async fn target(
 /// Finds a running container. The inner error is the reason why there is none.
 ///
 /// # Errors
-/// If the name stands for several containers.
+/// If the name matches several containers.
 pub(super) async fn find(
     text: &str,
     env: &Env,
@@ -124,8 +127,8 @@ pub(super) async fn find(
         Ok(found) if found.has_name_or_id(text) => {
             return Ok(ResolvedContainer::of_docker(found, text));
         }
-        // Docker accepts any beginning of an ID, so a name like `db` may match another container by
-        // chance.
+        // Keep this result only as a last resort. Docker accepts any prefix of an ID, so a name
+        // like `db` may match an unrelated container.
         guess => guess,
     };
 

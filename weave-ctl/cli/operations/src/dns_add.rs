@@ -24,7 +24,8 @@ pub struct NameArgs<'a> {
     pub name: Option<&'a str>,
 }
 
-/// Error about a container that cannot be used, with the texts of cli.md 1.2.
+/// Converts a failure to find a container into the message and exit status that scripts expect
+/// (cli.md 1.2).
 fn container_error(text: &str, error: NetError) -> Failure {
     match error {
         NetError::Inspect { .. } => Failure::error(weave_client::output::wording(
@@ -43,7 +44,7 @@ fn container_error(text: &str, error: NetError) -> Failure {
 /// # Errors
 /// If the name or an address is unusable, the container doesn't run, or the daemon refuses.
 pub async fn add(args: NameArgs<'_>, env: &Env) -> Result<Option<String>, Failure> {
-    // No name is added unless all can be.
+    // Validate all addresses first, so that the name is not added for only some of them.
     for address in &args.addresses {
         weave_types::usable::destination(*address).map_err(Failure::error)?;
     }
@@ -123,7 +124,8 @@ async fn warn_if_unknown(name: &str, env: &Env) {
 pub async fn remove(args: NameArgs<'_>, env: &Env) -> Outcome {
     need_root()?;
 
-    // A name that cannot be registered may have been imported from Weave Net.
+    // If the name is invalid, try to remove it as given, because it may have been imported from
+    // Weave Net.
     let mut name = args.name.map(str::to_owned);
     if let Some(given) = args.name
         && let Ok(Some(full)) = names::qualify(given, env).await

@@ -1,4 +1,8 @@
 //! Adds and removes the addresses of this host on the network (cli.md 4.10).
+//!
+//! `expose` gives the weave bridge an address, so that this host and containers can reach each
+//! other, and `hide` removes it again. The daemon makes the changes. This module validates the
+//! request and explains the consequences to the user.
 
 use weave_api_types::v1::addresses::AddressUse;
 use weave_endpoints::Wanted;
@@ -10,14 +14,14 @@ use weave_types::address::IpNetwork;
 
 use super::{Env, Failure, need_root, note};
 
-/// Traffic that an address of this host admits.
+/// Which traffic an exposed address of this host accepts.
 #[derive(Debug, Clone, Copy)]
 pub enum ExposeAccess {
     /// All traffic, with source addresses translated to and from other networks.
     Masqueraded,
     /// All traffic, untranslated.
     Routed,
-    /// Only that of this host's services.
+    /// Only the traffic of this host's `weave service` ports.
     ServicesOnly,
 }
 
@@ -26,7 +30,7 @@ pub enum ExposeAccess {
 pub struct ExposeNaming<'a> {
     /// Name of the addresses in WeaveDNS.
     pub name: Option<&'a str>,
-    /// Whether this host's programs are to resolve the names of containers.
+    /// Whether programs on this host should be able to resolve the names of containers.
     pub with_dns: bool,
 }
 
@@ -116,7 +120,8 @@ pub(super) async fn warn_of_overlaps(wanted: &[Wanted], nl: &Netlink, bridge: &s
     }
 }
 
-/// Asks the daemon for the wanted addresses, and says why if that takes long.
+/// Asks the daemon to add the addresses. If that takes long, tells the user what the daemon is
+/// waiting for.
 pub(super) async fn add(
     wanted: &[Wanted],
     access: ExposeAccess,
@@ -153,7 +158,7 @@ pub async fn hide(wanted: Vec<Wanted>, env: &Env) -> Result<Vec<IpNetwork>, Fail
     need_root()?;
     let client = env.client();
 
-    // The reports only improve messages.
+    // The report is only needed for better messages, so continue without it if it fails.
     let before = client.report().await.unwrap_or_default();
     for address in &wanted {
         // An address that the host already has is not validated, because Weave Net may have

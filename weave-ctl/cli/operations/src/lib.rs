@@ -1,8 +1,9 @@
 //! Operations on the containers, addresses, names and services of this host that take more than one
-//! request.
+//! request to the daemon. Each module implements a few commands, such as `weave attach`, `expose`
+//! or `ps`.
 //!
-//! They run in the process of a command, because a name such as `pid:7` or `netns:blue` has its
-//! meaning in the caller's namespaces, and because some must work without a daemon.
+//! They run in the command's own process, because a name such as `pid:7` or `netns:blue` must be
+//! resolved in the caller's namespaces, and because some commands must work without a daemon.
 
 #[macro_use]
 extern crate weave_client;

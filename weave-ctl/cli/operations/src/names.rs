@@ -7,7 +7,7 @@ use weave_types::hostname::{Hostname, InvalidHostname, strip_domain};
 
 use super::{Env, Failure, Outcome, note};
 
-/// Exit status of a request that no daemon has accepted (cli.md 1.2).
+/// Exit status of a request that could not connect to a daemon (cli.md 1.2).
 const NO_DAEMON: u8 = 7;
 
 /// Names of one owner: a container, `weave:extern` (names that belong to no container) or
@@ -60,7 +60,7 @@ impl OwnerDnsNames {
     }
 }
 
-/// Returns the fully qualified form of a name that is to be registered; `None` if WeaveDNS is off.
+/// Returns the fully qualified form of a name for registering it; `None` if WeaveDNS is off.
 ///
 /// # Errors
 /// If the name is invalid, or outside the domain, where WeaveDNS would never answer for it.
@@ -88,8 +88,8 @@ fn invalid_name(error: InvalidHostname) -> Failure {
     Failure::error(error.to_string())
 }
 
-/// Prints why a name was not changed, for commands that have done their main work and need no
-/// daemon for it.
+/// Prints a failure to change a name as a mere warning, for commands whose main work has already
+/// succeeded. Stays silent if no daemon is running.
 pub(super) fn warn(changed: Outcome) {
     if let Err(failure) = changed
         && failure.code != NO_DAEMON

@@ -10,13 +10,13 @@ use weave_types::network::NetworkName;
 
 use crate::{Env, Failure, Outcome, note};
 
-/// What this host's Docker engine has under a name.
+/// Result of looking up a network's name in this host's Docker engine.
 enum InDocker {
     /// The plugin doesn't run, or the engine doesn't answer.
     Unavailable,
     Missing(PluginRecord),
     Ours(PluginRecord, Box<ExistingDockerNetwork>),
-    /// Another network, with the reason.
+    /// A network with that name that is not weave's. The text says how it differs.
     Foreign(String),
 }
 
@@ -27,7 +27,7 @@ async fn look_up(name: &NetworkName, env: &Env) -> Result<InDocker, Failure> {
         _ => return Ok(InDocker::Unavailable),
     };
 
-    // A host without Docker has nothing to warn of.
+    // Skip Docker silently if it is not installed, rather than warning that it doesn't answer.
     if plugin
         .docker
         .as_ref()
@@ -51,7 +51,7 @@ async fn look_up(name: &NetworkName, env: &Env) -> Result<InDocker, Failure> {
     })
 }
 
-/// Creates what is missing of a network.
+/// Creates a network in the cluster and in this host's Docker, skipping whichever already has it.
 ///
 /// # Errors
 /// If Docker has another network with that name, the network is in conflict, or the daemon or
@@ -91,7 +91,7 @@ pub async fn create(request: &CreateNetwork, env: &Env) -> Result<NetworkInfo, F
     if let InDocker::Missing(plugin) = &in_docker
         && let Err(error) = named::create(plugin, &created).await
     {
-        // Another command may have been faster.
+        // Check again before failing, because a concurrent command may have created the network.
         let now = look_up(name, env).await?;
         if !matches!(now, InDocker::Ours(..)) {
             bail!(
@@ -140,8 +140,8 @@ pub async fn remove(name: NetworkName, env: &Env) -> Outcome {
         return Ok(());
     };
 
-    // A network that only Docker's network kept alive has disappeared with it, so the refusal is no
-    // error.
+    // If Docker's network was the last user, the cluster's network has already disappeared with it.
+    // The daemon's refusal is not an error in that case.
     let networks = client.send(&ListNetworks).await?.networks;
     if networks.iter().any(|network| network.name == name.as_str()) {
         return Err(refusal);

@@ -11,7 +11,8 @@ use tokio::process::Command;
 const RUN_DIR: &str = "/run/libpod";
 /// Time limit of [`process_of`].
 const TIME_LIMIT: Duration = Duration::from_secs(10);
-/// Minimum length of an ID prefix. podman accepts any, so a name like `db` may match by chance.
+/// Minimum length at which we accept an ID prefix. podman accepts any length, so a name like `db`
+/// could match an unrelated container.
 const SHORT_ID: usize = 4;
 
 /// Container as podman describes it.
@@ -29,8 +30,8 @@ struct PodmanState {
     pid: u32,
 }
 
-/// Returns the first process of the running container with this name or ID, if podman is in use and
-/// has one.
+/// Returns the PID of the main process of the running podman container with this name or ID, if
+/// there is one.
 pub(crate) async fn process_of(name: &str) -> Option<u32> {
     if !Path::new(RUN_DIR).exists() {
         return None;

@@ -19,9 +19,9 @@ use weave_types::address::IpNetwork;
 use super::container::ResolvedContainer;
 use super::{Env, Failure, container, need_root};
 
-/// Argument that stands for all containers.
+/// Argument that selects all containers.
 const ALL: &str = "weave:allids";
-/// Time limit for the names of containers.
+/// Time limit for asking the daemon for the names of containers.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Lists the interfaces of the `wanted` containers; by default those of this host and of all
@@ -129,7 +129,7 @@ fn row(
 
 /// Interface of a container or of the host.
 pub struct InterfaceRow {
-    /// The container as scripts know it, such as its short ID.
+    /// Identifier of the container in the output for scripts, such as its short ID.
     pub id: String,
     /// Name of the container, if the daemon knows one.
     pub name: Option<String>,

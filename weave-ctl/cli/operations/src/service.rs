@@ -1,5 +1,9 @@
 //! Changes the services of this host, and the addresses that it needs for them
 //! (docs/reference/services.md).
+//!
+//! `export`, `import` and `route` add the three kinds of service from a `ServiceDefinition`. This
+//! host needs an address in each target's subnet to forward to it, so these addresses are added and
+//! released along with the services.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -80,8 +84,8 @@ pub async fn remove(port: &str, env: &Env) -> Outcome {
     release_addresses(None, env).await
 }
 
-/// Gives up the addresses that this host has for services: all if no service is left, and otherwise
-/// those that it did not have for them in the report `before`.
+/// Releases the addresses that this host has for services. If no service is left, all are released.
+/// Otherwise only the ones added since the report `before` are, which undoes a failed change.
 async fn release_addresses(before: Option<&Report>, env: &Env) -> Outcome {
     let now = env.client().report().await?;
     let mut unused = service_addresses(&now);
@@ -172,7 +176,7 @@ async fn change(
     let sent: Result<_, Failure> = sent.await;
 
     if sent.is_err() {
-        // The first error is reported.
+        // Roll back the new addresses. If that fails too, report the original error.
         let _ = release_addresses(Some(&before), env).await;
     }
     for address in sent? {
@@ -193,10 +197,11 @@ async fn change(
     Ok(report)
 }
 
-/// Returns the subnets in which this host still needs an address: one for each local target with
-/// which it shares no subnet, or the default subnet if the host would otherwise have no address.
-/// Addresses on named networks don't count, as they may be gateways, which go with their
-/// containers.
+/// Returns the subnets in which this host still needs an address: one for each local target that it
+/// cannot reach yet, or the default subnet if it has no address at all.
+///
+/// Existing addresses on named networks don't count, because they may be gateways that disappear
+/// with their containers.
 async fn missing_subnets(
     targets: &[ServiceTarget],
     report: &Report,

@@ -47,7 +47,9 @@ pub(crate) fn bucket<'a>(
     file: &'a [u8],
     name: &[u8],
 ) -> Result<BTreeMap<&'a [u8], &'a [u8]>, BoltError> {
-    let (page_size, root) = newest_meta(file).ok_or(BoltError::NotBolt)?;
+    let Meta {
+        page_size, root, ..
+    } = newest_meta(file).ok_or(BoltError::NotBolt)?;
     let mut reader = PageReader {
         file,
         page_size,
@@ -63,7 +65,7 @@ pub(crate) fn bucket<'a>(
     let value = found.ok_or(BoltError::NoBucket)?.value;
 
     match u64_at(value, 0) {
-        // The bucket is small enough to be stored inline.
+        // Root page 0 means that the bucket is stored inline, directly after its header.
         Some(0) => {
             let page = value.get(BUCKET_HEADER..).ok_or(BoltError::NoBucket)?;
             reader.page(0, page)?;
@@ -168,7 +170,8 @@ impl<'a> PageReader<'a> {
                 return Err(damaged);
             }
 
-            // A page with large values continues in the following ones.
+            // A page with large values overflows into the following pages. Its header says how
+            // many.
             let size = u32_at(from_here, 12).and_then(|more| self.byte_len(u64::from(more) + 1));
             let page = size.and_then(|size| from_here.get(..size)).ok_or(damaged)?;
             todo.extend(self.page(id, page)?);
@@ -217,18 +220,25 @@ fn item(element: &[u8]) -> Option<LeafItem<'_>> {
     })
 }
 
-/// Returns page size and root page of the valid meta page with the highest transaction number.
-fn newest_meta(file: &[u8]) -> Option<(usize, u64)> {
+/// The fields of a meta page that are needed to read the file.
+struct Meta {
+    page_size: usize,
+    root: u64,
+    transaction: u64,
+}
+
+/// Returns the valid meta page with the highest transaction number. The meta pages are the first
+/// two pages of the file, so each possible page size is tried.
+fn newest_meta(file: &[u8]) -> Option<Meta> {
     PAGE_SIZES
         .iter()
         .flat_map(|size| [(*size, 0), (*size, *size)])
         .filter_map(|(size, start)| meta(file.get(start..)?, size))
-        .max_by_key(|meta| meta.2)
-        .map(|(size, root, _)| (size, root))
+        .max_by_key(|meta| meta.transaction)
 }
 
-/// Returns page size, root page and transaction number of a valid meta page.
-fn meta(page: &[u8], page_size: usize) -> Option<(usize, u64, u64)> {
+/// Parses a meta page. Returns `None` if it is invalid, or declares another page size.
+fn meta(page: &[u8], page_size: usize) -> Option<Meta> {
     let record = page.get(PAGE_HEADER..)?;
     let is_valid = u16_at(page, 8)? == META
         && u32_at(record, 0)? == MAGIC
@@ -236,7 +246,11 @@ fn meta(page: &[u8], page_size: usize) -> Option<(usize, u64, u64)> {
         && usize_at(record, 8)? == page_size
         && u64_at(record, CHECKSUMMED_LEN)? == fnv1a(record.get(..CHECKSUMMED_LEN)?);
 
-    is_valid.then_some((page_size, u64_at(record, 16)?, u64_at(record, 48)?))
+    is_valid.then_some(Meta {
+        page_size,
+        root: u64_at(record, 16)?,
+        transaction: u64_at(record, 48)?,
+    })
 }
 
 fn fnv1a(bytes: &[u8]) -> u64 {
@@ -275,18 +289,23 @@ mod tests {
 
     const FILE: &[u8] = include_bytes!("testdata/weavedata.db");
 
+    fn size(bytes: &[u8]) -> [u8; 4] {
+        u32::try_from(bytes.len()).unwrap().to_le_bytes()
+    }
+
     /// Builds a page with a header, elements, and their data.
     fn page(id: u64, flags: u16, elements: &[(u32, &[u8], Vec<u8>)]) -> Vec<u8> {
         let mut page = id.to_le_bytes().to_vec();
         page.extend(flags.to_le_bytes());
         page.extend(u16::try_from(elements.len()).unwrap().to_le_bytes());
         page.extend(0u32.to_le_bytes());
+
         let mut data: Vec<u8> = Vec::new();
         for (index, (first, key, value)) in elements.iter().enumerate() {
             let position = u32::try_from((elements.len() - index) * ELEMENT + data.len()).unwrap();
-            let size = |bytes: &[u8]| u32::try_from(bytes.len()).unwrap().to_le_bytes();
             match flags {
-                // Position, key size, page
+                // A branch element has the key's position and size, followed by the child's page
+                // number.
                 BRANCH => page.extend([position.to_le_bytes(), size(key)].concat()),
                 _ => page.extend(
                     [
@@ -306,6 +325,7 @@ mod tests {
                 data.extend(value);
             }
         }
+
         page.extend(data);
         page
     }
@@ -319,6 +339,7 @@ mod tests {
             record.extend(n.to_le_bytes());
         }
         record.extend(fnv1a(&record).to_le_bytes());
+
         let mut page = page(id, META, &[]);
         page.extend(record);
         page
@@ -343,6 +364,7 @@ mod tests {
             .keys()
             .map(|key| String::from_utf8_lossy(key))
             .collect();
+
         assert_eq!(
             keys,
             [
@@ -397,8 +419,10 @@ mod tests {
                 ],
             ),
         ];
+
         let mut bytes = file(size, pages);
         bytes[size + PAGE_HEADER + 20] ^= 1;
+
         let items = bucket(&bytes, b"top").unwrap();
         let wanted: BTreeMap<&[u8], &[u8]> = [
             (&b"a"[..], &[1][..]),
@@ -406,24 +430,32 @@ mod tests {
             (&b"c"[..], &long[..]),
         ]
         .into();
+
         assert_eq!(items, wanted);
+    }
+
+    /// Returns a file whose bucket `top` has this root page.
+    fn with(page_3: Vec<u8>) -> Vec<u8> {
+        let top = page(2, LEAF, &[(IS_BUCKET, b"top", bucket_at(3))]);
+
+        file(
+            4096,
+            vec![
+                meta_page(0, 4096, 2, 1),
+                meta_page(1, 4096, 2, 2),
+                top,
+                page_3,
+            ],
+        )
+    }
+
+    /// Returns a branch page whose only child is the page `id`.
+    fn to(id: u64) -> Vec<u8> {
+        page(3, BRANCH, &[(0, b"a", id.to_le_bytes().to_vec())])
     }
 
     #[test]
     fn circular_and_invalid_pages_are_errors() {
-        let with = |page_3: Vec<u8>| {
-            let top = page(2, LEAF, &[(IS_BUCKET, b"top", bucket_at(3))]);
-            file(
-                4096,
-                vec![
-                    meta_page(0, 4096, 2, 1),
-                    meta_page(1, 4096, 2, 2),
-                    top,
-                    page_3,
-                ],
-            )
-        };
-        let to = |id: u64| page(3, BRANCH, &[(0, b"a", id.to_le_bytes().to_vec())]);
         assert_eq!(bucket(&with(to(3)), b"top"), Err(BoltError::Page(3)));
         assert_eq!(bucket(&with(to(2)), b"top"), Err(BoltError::Page(2)));
         assert_eq!(bucket(&with(to(77)), b"top"), Err(BoltError::Page(77)));
@@ -435,6 +467,7 @@ mod tests {
             bucket(&with(page(3, 16, &[(0, b"", vec![])])), b"top"),
             Err(BoltError::Page(3))
         );
+
         assert_eq!(bucket(b"somebody's notes", b"top"), Err(BoltError::NotBolt));
         assert_eq!(bucket(&[], b"top"), Err(BoltError::NotBolt));
     }

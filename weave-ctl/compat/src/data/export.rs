@@ -1,6 +1,9 @@
-//! Rollback to Weave Net 2: writes its state file from the store (wire.md 10.3). The file left over
-//! from the migration is out of date. With it, Weave Net would reuse addresses, and crash as soon
-//! as it learns that it has less address space.
+//! Rollback to Weave Net 2: `ExportedStateFile` writes Weave Net's state file from the store
+//! (wire.md 10.3).
+//!
+//! The file that is left over from the migration cannot be used. It is out of date, so Weave Net
+//! would hand out addresses that are in use, and crash as soon as it learned that it owns less
+//! address space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -19,10 +22,10 @@ use weave_types::address::Cidr;
 
 use super::{BUCKET, FILE_NAMES, MAJOR, boltdb, fingerprint, names};
 
-/// Flag with the fingerprint of the file that was written for Weave Net; empty once weave has run
-/// again.
+/// Key in the store for the fingerprint of the file that was exported for Weave Net. The value is
+/// cleared when weave runs again.
 pub const RETURNED: &str = "returned";
-/// Flag with the place to which that file was copied.
+/// Key in the store for the destination to which the exported file was copied.
 const RETURNED_TO: &str = "returned-to";
 
 /// Flag that Weave Net sets on every Kubernetes node. It is imported with the file.
@@ -44,7 +47,7 @@ const OWNER: GobType = GobType::Struct(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostHistory {
     Fresh,
-    /// An empty store then means that data was lost.
+    /// weave has run here, so an empty store means that data was lost.
     HasRun,
 }
 
@@ -53,15 +56,16 @@ pub enum HostHistory {
 pub struct ExportedStateFile {
     /// Path of the file.
     pub path: PathBuf,
-    /// Place to which it has been copied, or an empty text. Weave Net may have changed that copy
-    /// since.
+    /// Destination to which the file has already been copied, or an empty string. Weave Net may
+    /// have changed that copy since, so it must not be overwritten.
     pub copied_to: String,
     store: Store,
 }
 
 impl ExportedStateFile {
-    /// Writes the file, unless that was done after the last run of weave: Weave Net may then have a
-    /// newer state. Returns `None` if weave has no state on this host.
+    /// Writes the state file. If it was already exported after weave's last run, it is left alone,
+    /// because Weave Net may have updated it since. Returns `None` if weave has no state on this
+    /// host.
     ///
     /// # Errors
     /// If the state is lost, or the file cannot be written.
@@ -90,16 +94,20 @@ impl ExportedStateFile {
         let [usual, other] = FILE_NAMES.map(|name| data_dir.join(name));
         let path = [&usual, &other].into_iter().find(|path| path.exists());
         let path = path.unwrap_or(&usual).clone();
-        let flag = |name: &str| stored.flags.get(name).cloned().unwrap_or_default();
-        let mut copied_to = flag(RETURNED_TO);
+        let was_exported = stored
+            .flags
+            .get(RETURNED)
+            .is_some_and(|flag| !flag.is_empty());
+        let mut copied_to = stored.flags.get(RETURNED_TO).cloned().unwrap_or_default();
 
-        if flag(RETURNED).is_empty() || !path.exists() {
+        if !was_exported || !path.exists() {
             replace_private(&path, &file_of(&stored))
                 .with_context(|| format!("cannot write {}", path.display()))?;
-            // The next migration must not import the names of the last one.
+            // Delete the saved report, so that the next migration does not import outdated DNS
+            // names.
             let _ = std::fs::remove_file(data_dir.join(names::FILE_NAME));
 
-            if flag(RETURNED).is_empty() {
+            if !was_exported {
                 copied_to.clear();
             }
             store.set_flag(RETURNED_TO, &copied_to)?;
@@ -132,21 +140,38 @@ pub fn is_inherited_node(data_dir: &Path) -> anyhow::Result<bool> {
     Ok(store.load()?.flags.contains_key(RECLAIM_FLAG))
 }
 
-/// Returns the ID under which Weave Net knows an owner. Its CNI plugin releases addresses by the
-/// container's ID.
+/// Returns the ID under which Weave Net knows an owner of addresses. For a CNI interface this is
+/// the container's ID, because Weave Net's plugin releases addresses by that ID.
 fn id_in_weave_net(owner: &str) -> String {
     InterfaceId::from_owner(owner).map_or_else(|| owner.to_owned(), |id| id.container)
 }
 
-/// Returns the addresses by the IDs of Weave Net, each with whether Docker's events apply to it.
-fn owners(ipam: Option<&PersistedIpam>) -> BTreeMap<String, (bool, Vec<Cidr>)> {
-    let mut owners = BTreeMap::<_, (bool, Vec<_>)>::new();
+/// The addresses of one owner, as Weave Net records them.
+#[derive(Default)]
+struct OwnerAddresses {
+    /// Whether the addresses are released when Docker reports that the container has ended.
+    is_container: bool,
+    cidrs: Vec<Cidr>,
+}
+
+/// Addresses by the IDs under which Weave Net knows their owners.
+type Owners = BTreeMap<String, OwnerAddresses>;
+
+fn owners(ipam: Option<&PersistedIpam>) -> Owners {
+    let mut owners = Owners::new();
     for record in ipam.iter().flat_map(|ipam| ipam.owned.values()) {
-        let (is_container, cidrs) = owners.entry(id_in_weave_net(&record.id)).or_default();
-        *is_container |= record.is_container;
-        cidrs.extend(&record.cidrs);
+        let owner = owners.entry(id_in_weave_net(&record.id)).or_default();
+        owner.is_container |= record.is_container;
+        owner.cidrs.extend(&record.cidrs);
     }
     owners
+}
+
+/// Returns whether `owner` has the same addresses in both maps.
+fn is_unchanged(owner: &str, before: &Owners, now: &Owners) -> bool {
+    let id = id_in_weave_net(owner);
+
+    before.get(&id).map(|owner| &owner.cidrs) == now.get(&id).map(|owner| &owner.cidrs)
 }
 
 pub(super) fn file_of(stored: &StoredState) -> Vec<u8> {
@@ -168,11 +193,11 @@ pub(super) fn file_of(stored: &StoredState) -> Vec<u8> {
         let owners = owners(Some(ipam));
         let owned = encode(&GobType::Map(&GobType::String, &OWNER), |out| {
             put_uint(out, owners.len() as u64);
-            for (id, (is_container, cidrs)) in &owners {
+            for (id, owner) in &owners {
                 put_bytes(out, id.as_bytes());
                 StructEncoder::new(out)
-                    .bool(*is_container)
-                    .slice(cidrs.iter(), put_cidr)
+                    .bool(owner.is_container)
+                    .slice(owner.cidrs.iter(), put_cidr)
                     .end();
             }
         });
@@ -193,9 +218,11 @@ fn put_cidr(out: &mut Vec<u8>, cidr: &Cidr) {
         .end();
 }
 
-/// Drops from the store what Weave Net has ended or changed since the rollback, or weave would
-/// restore it: interfaces, names, Kubernetes objects, and addresses of the bridge. Owners in
-/// `imported` whose addresses are unchanged get their earlier IDs again.
+/// Cleans up the store when weave returns to a host after a rollback to Weave Net.
+///
+/// This drops the interfaces, names, Kubernetes objects and bridge addresses that Weave Net has
+/// removed or changed in the meantime, which weave would otherwise restore. Owners in `imported`
+/// whose addresses are unchanged get back the IDs that they had in weave.
 ///
 /// # Errors
 /// If the store or the kernel fails.
@@ -207,17 +234,16 @@ pub async fn forget_outdated(
 ) -> anyhow::Result<()> {
     let before = owners(stored.ipam.as_ref());
     let now = owners(imported.as_deref());
-    let is_unchanged = |owner: &str| {
-        let [before, now] =
-            [&before, &now].map(|all| all.get(&id_in_weave_net(owner)).map(|(_, cidrs)| cidrs));
-        before == now
-    };
+
     if let (Some(new), Some(old)) = (&mut imported, &stored.ipam) {
-        let kept = old.owned.values().filter(|record| is_unchanged(&record.id));
+        let kept = old
+            .owned
+            .values()
+            .filter(|record| is_unchanged(&record.id, &before, &now));
         let changed = new
             .owned
             .values()
-            .filter(|record| !is_unchanged(&record.id));
+            .filter(|record| !is_unchanged(&record.id, &before, &now));
         new.owned = (0..).zip(kept.chain(changed).cloned()).collect();
     }
 
@@ -226,7 +252,7 @@ pub async fn forget_outdated(
     for (key, record) in std::mem::take(&mut stored.attached) {
         let name = record.get("port").and_then(|port| port.as_str());
         match links.iter().find(|link| Some(link.name.as_str()) == name) {
-            Some(_) if is_unchanged(&key) => {
+            Some(_) if is_unchanged(&key, &before, &now) => {
                 stored.attached.insert(key, record);
                 continue;
             }

@@ -1,6 +1,8 @@
-//! Import of the state of Weave Net 2, so that a host keeps its peer name, its part of the address
-//! range and the addresses of its containers (control.md 8.1, "Migration";
-//! docs/guides/migrating.md). [`ExportedStateFile`] writes it back for a rollback.
+//! Imports the state of Weave Net 2, so that a migrated host keeps its peer name, its part of the
+//! address range and the addresses of its containers (control.md 8.1; docs/guides/migrating.md).
+//!
+//! `find` reads Weave Net's BoltDB file into a `LegacyState`. [`ExportedStateFile`] writes such a
+//! file for a rollback.
 
 mod boltdb;
 mod export;
@@ -89,18 +91,18 @@ enum ImportFailure {
 fn parse(file: &[u8]) -> Result<LegacyState, ImportFailure> {
     let mut items = boltdb::bucket(file, BUCKET)?;
     items.retain(|_, value| !value.is_empty());
-    let item = |key: &str| items.get(key.as_bytes()).copied();
 
-    match item("version") {
+    match item(&items, "version") {
         Some(&[MAJOR, _]) | None => {}
         Some(other) => {
-            let byte = |at| other.get(at).copied().unwrap_or_default();
-            return Err(ImportFailure::Version(byte(0), byte(1)));
+            let major = other.first().copied().unwrap_or_default();
+            let minor = other.get(1).copied().unwrap_or_default();
+            return Err(ImportFailure::Version(major, minor));
         }
     }
 
     let mut legacy = LegacyState::default();
-    if let (Some(name), Some(ring)) = (item("peername"), item("ring")) {
+    if let (Some(name), Some(ring)) = (item(&items, "peername"), item(&items, "ring")) {
         let name = Decoder::new(name)
             .require("peername")?
             .as_uint("peername")?;
@@ -109,7 +111,7 @@ fn parse(file: &[u8]) -> Result<LegacyState, ImportFailure> {
         legacy.ipam = Some(PersistedIpam {
             peer: PeerName::from_u64(name).ok_or(ImportFailure::OutOfRange("peername"))?,
             ring,
-            owned: item("ownedAddresses")
+            owned: item(&items, "ownedAddresses")
                 .map(owned)
                 .transpose()?
                 .unwrap_or_default(),
@@ -118,7 +120,7 @@ fn parse(file: &[u8]) -> Result<LegacyState, ImportFailure> {
         });
     }
 
-    if let Some(peers) = item("directPeers") {
+    if let Some(peers) = item(&items, "directPeers") {
         let peers = Decoder::new(peers).require("directPeers")?;
         for peer in peers.as_slice("directPeers")? {
             legacy
@@ -136,6 +138,11 @@ fn parse(file: &[u8]) -> Result<LegacyState, ImportFailure> {
     }
 
     Ok(legacy)
+}
+
+/// Returns the value of a key in the file's bucket.
+fn item<'a>(items: &BTreeMap<&[u8], &'a [u8]>, key: &str) -> Option<&'a [u8]> {
+    items.get(key.as_bytes()).copied()
 }
 
 /// Parses the owners of addresses. Numbers the records in file order, as the file does not contain
@@ -222,7 +229,8 @@ pub fn copy_in(source: &Path, data_dir: &Path) -> std::io::Result<()> {
     weave_os::file::replace_private(&data_dir.join(name), &std::fs::read(source)?)
 }
 
-/// Returns whether weave has a state of its own, so that a launch would import none.
+/// Returns whether weave has newer state of its own, in which case a launch ignores Weave Net's
+/// file.
 ///
 /// # Errors
 /// If the store can't be read.

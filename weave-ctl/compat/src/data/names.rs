@@ -1,5 +1,5 @@
-//! Import of the WeaveDNS names of Weave Net 2. They exist in memory only, so they are read from a
-//! report (docs/guides/migrating.md).
+//! Imports the WeaveDNS names of Weave Net 2. Weave Net keeps them only in memory, so they are read
+//! from the saved output of `weave report` (docs/guides/migrating.md).
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
@@ -72,26 +72,35 @@ pub fn find(data_dir: &Path, ours: PeerName) -> io::Result<Option<Vec<Registered
 mod tests {
     use super::*;
 
+    fn write(data_dir: &Path, text: &str) {
+        std::fs::write(data_dir.join(FILE_NAME), text).unwrap();
+    }
+
     #[test]
     fn only_live_names_of_the_peer_are_imported() {
         let dir = tempfile::tempdir().unwrap();
         let ours = "7a:00:00:00:00:01".parse().unwrap();
         assert_eq!(find(dir.path(), ours).unwrap(), None);
-        let write = |text: &str| std::fs::write(dir.path().join(FILE_NAME), text).unwrap();
+
         // Report of a Weave Net 2.8.1 peer that has removed one of its names.
-        write(include_str!(
-            "../../../../tests/testkit/fixtures/golden/06-connect-unreachable.h1.report.json"
-        ));
+        write(
+            dir.path(),
+            include_str!(
+                "../../../../tests/testkit/fixtures/golden/06-connect-unreachable.h1.report.json"
+            ),
+        );
         let names = find(dir.path(), ours).unwrap().unwrap();
         let names: Vec<_> = names
             .iter()
             .map(|name| (name.container.as_str(), name.addr, name.hostname.as_str()))
             .collect();
         assert_eq!(names, [("c1", 0x0a20_0001, "one.weave.local.")]);
-        write(r#"{"DNS": null}"#);
+
+        write(dir.path(), r#"{"DNS": null}"#);
         assert_eq!(find(dir.path(), ours).unwrap(), Some(Vec::new()));
+
         for text in ["", "weave is not running", "[]"] {
-            write(text);
+            write(dir.path(), text);
             assert!(find(dir.path(), ours).is_err(), "{text}");
         }
     }

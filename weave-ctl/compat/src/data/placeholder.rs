@@ -1,9 +1,9 @@
 //! Weave Net's state file on a Kubernetes node while weave runs there (control.md 5.6).
 //!
-//! One `kubectl rollout undo` starts Weave Net on every node. With its old file it would give out
-//! the addresses of newer pods again, and without a file those of all pods. So weave replaces the
-//! file by a placeholder in a format that Weave Net refuses before it changes anything. Only
-//! [`super::ExportedStateFile`] makes the file usable again.
+//! A single `kubectl rollout undo` starts Weave Net on every node. With its outdated file, it would
+//! hand out the addresses of newer pods again, and without a file, the addresses of all pods. weave
+//! therefore replaces the file with a placeholder whose format Weave Net rejects before it changes
+//! anything. Only [`super::ExportedStateFile`] makes the file usable again.
 
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
@@ -14,7 +14,8 @@ use weave_os::file::replace_private;
 
 use super::{BUCKET, KUBERNETES_FILE, boltdb, bytes};
 
-/// Format version of the placeholder. Weave Net ends with `mismatched version 0300`.
+/// Format version of the placeholder. It makes Weave Net exit with the error `mismatched version
+/// 0300`.
 const VERSION: [u8; 2] = [3, 0];
 
 fn path(data_dir: &Path) -> PathBuf {
@@ -27,8 +28,8 @@ fn content() -> Vec<u8> {
     boltdb::write(BUCKET, &items)
 }
 
-/// Replaces the state file by the placeholder, or creates that. The caller must have saved what it
-/// needs of the file.
+/// Writes the placeholder, overwriting any state file. The caller must already have imported that
+/// file.
 ///
 /// # Errors
 /// If the file cannot be written; the old one then remains.
@@ -42,7 +43,8 @@ pub fn is_installed(data_dir: &Path) -> bool {
     bytes(&path(data_dir)).is_ok_and(|file| file == content())
 }
 
-/// Returns whether Weave Net's daemon still runs. It locks its state file for as long as it does.
+/// Returns whether Weave Net's daemon is still running, by testing the lock that it holds on its
+/// state file.
 #[must_use]
 pub fn is_weave_net_running(data_dir: &Path) -> bool {
     let Ok(file) = File::open(path(data_dir)) else {

@@ -1,4 +1,8 @@
-//! Routes of address allocation (control.md 3.2), which do not exist if allocation is off.
+//! Weave Net's HTTP routes for allocating, claiming, looking up and freeing addresses (control.md
+//! 3.2).
+//!
+//! Each handler parses its path, sends a request to the node, and formats the result as Weave Net
+//! did. The routes are not registered if address allocation is off.
 
 use std::net::Ipv4Addr;
 
@@ -105,9 +109,11 @@ async fn lookup_all(control: &ControlRouteState, id: &str, subnet: Option<Cidr>)
     Ok(cidrs(&found))
 }
 
-/// Returns the owners that a client means by `id`, with their addresses. Weave Net records those of
-/// CNI under the container's ID, so that ID stands for its interfaces, unless it is an owner
-/// itself.
+/// Returns the owners that a client means by `id`, with their addresses.
+///
+/// Weave Net records CNI addresses under the container's ID, while weave records them per
+/// interface. So unless `id` owns addresses itself, it selects all interfaces of the container with
+/// that ID.
 async fn owners_called(control: &ControlRouteState, id: &str) -> Result<Owners, RequestError> {
     let node = &control.node;
     let own: Vec<Cidr> = node.addresses_of(id).await?;

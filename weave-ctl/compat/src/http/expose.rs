@@ -47,7 +47,8 @@ async fn expose(
     Ok(reply::no_content())
 }
 
-/// Gives a failure of the kernel the prefix that Weave Net's `weave expose` prints.
+/// Adds the prefix that Weave Net's `weave expose` prints to internal errors, such as those from
+/// the kernel.
 #[must_use]
 pub fn expose_error(error: RequestError) -> RequestError {
     match error {

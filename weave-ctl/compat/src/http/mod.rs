@@ -87,8 +87,8 @@ pub fn host_routes(host: HostHandle) -> Router {
     finish(expose::routes().with_state(host))
 }
 
-/// Returns the routes that the node answers, and `/proxyaddrs`. Those of a disabled component are
-/// left out.
+/// Returns the routes that the node answers, and `/proxyaddrs`. The routes for address allocation
+/// and DNS are left out if those components are disabled.
 pub fn control_routes(control: ControlRouteState, source: StatusSource) -> Router {
     let mut routes = peers::routes();
     if control.default_subnet.is_some() {
@@ -158,7 +158,7 @@ impl IntoResponse for RouteFailure {
             RequestError::BadRequest(text) => reply::bad_request(text),
             RequestError::Internal(text) => reply::error(StatusCode::INTERNAL_SERVER_ERROR, text),
             RequestError::Cancelled => reply::text("cancelled"),
-            // The next daemon may answer.
+            // Ask the client to retry, because a new daemon may be about to take over.
             RequestError::Stopping => (
                 [(RETRY_AFTER, "1")],
                 reply::error(StatusCode::SERVICE_UNAVAILABLE, self.0),

@@ -69,7 +69,8 @@ async fn add(
         .add_name((&id, None), addr, &name, IfRemoved::Restore)
         .await?;
 
-    // The end of the container may have been reported before the registration.
+    // Remove the name again if the container has ended. Its exit event may have been handled before
+    // the name existed, in which case nothing else would remove it.
     if params.is_true("check-alive") && (control.has_ended)(&id).await {
         let filter = NameFilter {
             container: Some(id),

@@ -45,8 +45,8 @@ async fn forget(State(control): State<ControlRouteState>, params: Params) -> Rou
 async fn depart(State(control): State<ControlRouteState>) -> RouteResult {
     let departed = control.node.depart().await;
 
-    // The daemon is stopped next and may drop unsent messages, so wait until the other hosts
-    // confirm that the labels are withdrawn.
+    // Wait until the other hosts confirm that this host's policy labels are withdrawn. The daemon
+    // is stopped next, which could drop unsent messages.
     let confirmed = control.node.withdraw_labels();
     if tokio::time::timeout(LEAVE_TIMEOUT, confirmed)
         .await

@@ -34,12 +34,17 @@ pub struct StatusSource {
 pub(super) fn routes() -> Router<StatusSource> {
     let mut router = Router::new().route("/report", get(report));
     for (path, page) in StatusPage::ALL {
-        let answer = move |State(source): State<StatusSource>,
-                           headers: HeaderMap,
-                           params: Params| async move {
-            status(source, page, &headers, &params).await
-        };
-        router = router.route(path, get(answer));
+        router =
+            router.route(
+                path,
+                get(
+                    move |State(source): State<StatusSource>,
+                          headers: HeaderMap,
+                          params: Params| async move {
+                        status(source, page, &headers, &params).await
+                    },
+                ),
+            );
     }
     router
 }

@@ -7,9 +7,9 @@ use weave_types::units;
 
 use super::{PageLayout, StatusPage, arrow, dns, ipam, peers, summary, targets, width};
 
-/// Attributes of a connection that Weave Net does not have: conflict of the address rings,
-/// different password, relay or other address of the frames, reason for not using the fast path,
-/// and reason for a smaller MTU than this host's.
+/// Attributes of a connection that Weave Net does not have. They explain problems: conflicting
+/// address rings, a different password, a relay or different address for frames, why the fast path
+/// is not used, and why the MTU is reduced.
 const REASONS: [&str; 6] = [
     "conflict",
     "password",
@@ -148,8 +148,8 @@ pub(super) fn indirect(
 pub(super) fn connections(report: &Report) -> String {
     let mut out = String::new();
     for c in &report.router.connections {
-        // Scripts expect only Weave Net's attributes. A reason names any transport that is not the
-        // usual one.
+        // Hide the transport, because scripts expect only Weave Net's attributes. An unusual
+        // transport is still mentioned in the reasons.
         let attrs: String = attributes(c, Some(Transport::ATTRIBUTE)).collect();
         let arrow = arrow(c.outbound);
         let state = c.state.as_str();
@@ -164,8 +164,8 @@ pub(super) fn connections(report: &Report) -> String {
         );
     }
 
-    // List only peers with end-to-end sessions, so that the output stays as in Weave Net in any
-    // cluster that it could be part of.
+    // List only indirect peers with end-to-end sessions. Clusters that could include Weave Net have
+    // none, so their output stays unchanged.
     let peers = report
         .router
         .indirect_peers

@@ -4,7 +4,8 @@ use weave_api_types::service::{HostAddress, ServiceStatus};
 
 use crate::status::{line, service};
 
-/// Adds the section of the summary that says who is let in, if the bridge has addresses.
+/// Adds the summary's section about the bridge's addresses and the traffic that each accepts, if
+/// there are any.
 pub(crate) fn host_addresses(out: &mut String, addresses: &[HostAddress]) {
     if !addresses.is_empty() {
         service(out, "host");

@@ -1,4 +1,8 @@
-//! Status pages as JSON for programs: the data of the text pages, with the keys of the report.
+//! The status pages as JSON, for programs.
+//!
+//! `StatusPage::json` returns the same data as the text version of a page, under the same keys as
+//! in the daemon's report. Lists are copied from the report, and the summary reduces most of them
+//! to counts.
 
 use serde_json::{Map, Value, json};
 use weave_api_types::fastdp::drops;
@@ -183,10 +187,12 @@ mod tests {
     #[test]
     fn numbers_equal_those_of_the_text() {
         let report: Report = golden::report("08-h3-gone.h1");
+
         let summary = StatusPage::Summary.json(&report).unwrap();
         let text = StatusPage::Summary
             .render(&report, crate::status::PageLayout::Fixed)
             .unwrap();
+
         let router = &summary["Router"];
         assert!(text.contains(&format!(
             "Connections: {} (",
@@ -215,6 +221,7 @@ mod tests {
         ] {
             assert_eq!(page.json(&report).unwrap(), list, "{page:?}");
         }
+
         let ipam = StatusPage::Ipam.json(&report).unwrap();
         let owners = ipam["Owners"].as_array().unwrap();
         assert_eq!(owners[0]["Peer"], "7a:00:00:00:00:01");
@@ -223,6 +230,7 @@ mod tests {
             .map(|o| o["Addresses"].as_u64().unwrap())
             .sum();
         assert_eq!(sum, report.ipam.unwrap().range_num_ips);
+
         for page in [StatusPage::Dns, StatusPage::Ipam] {
             assert_eq!(page.json(&Report::default()), None);
         }

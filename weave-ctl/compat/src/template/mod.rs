@@ -1,8 +1,9 @@
 //! Templates of `weave report -f`: Go's `text/template` over the JSON of the report (control.md
 //! 3.3).
 //!
-//! Nothing limits the time and memory that a template takes. The command therefore renders
-//! templates itself, and the daemon only those of callers who could also stop it.
+//! Nothing limits the time and memory that a template can consume. The command therefore renders
+//! templates in its own process, and the daemon only renders them for callers that are privileged
+//! enough to stop it.
 
 #[cfg(test)]
 mod tests;
@@ -34,7 +35,8 @@ impl From<TemplateError> for RenderError {
     }
 }
 
-/// Keys of the report whose `null` is a missing object. Any other `null` is an empty map or list.
+/// Keys of the report that are pointers in Weave Net, so that `null` means nil. Under any other
+/// key, `null` represents an empty map or list.
 const POINTERS: [&str; 2] = ["Paxos", "sleeve"];
 /// Keys of the report whose `null` is an empty map.
 const MAPS: [&str; 2] = ["Attrs", "OverlayDiagnostics"];
@@ -53,8 +55,9 @@ pub fn render(format: &str, report: &str) -> Result<String, RenderError> {
     let template = template.missing_key(MissingKey::Error).parse(format)?;
 
     match template.execute_to_string(&data) {
-        // Fields begin with a capital and must exist. The keys of maps, such as `.Attrs.encrypted`,
-        // may be missing.
+        // Go fails on a missing struct field, but not on a missing map key such as
+        // `.Attrs.encrypted`. Fields begin with a capital, so retry leniently if the missing key is
+        // in lower case.
         Err(TemplateError::MissingKey { key }) if key.starts_with(char::is_lowercase) => {
             Ok(template
                 .missing_key(MissingKey::Invalid)
@@ -64,13 +67,15 @@ pub fn render(format: &str, report: &str) -> Result<String, RenderError> {
     }
 }
 
-/// JSON texts of the report's lists and objects, by their address in memory. The values alone have
-/// lost the order of their keys, and whether they were `null`.
+/// The original JSON text of each list and object in the report, keyed by the value's address in
+/// memory. The template function `json` needs it, because converted values lose their key order and
+/// any `null`.
 #[derive(Default)]
 struct JsonSources(HashMap<usize, String>);
 
 impl JsonSources {
-    /// Converts the JSON that stands behind `key`.
+    /// Converts JSON to a template value, and records its text. `key` is the key under which it
+    /// appears.
     fn read(&mut self, key: &str, json: &str) -> serde_json::Result<Value> {
         let value = match json.as_bytes().first() {
             Some(b'n') if POINTERS.contains(&key) => Value::Nil,
@@ -116,7 +121,7 @@ impl JsonSources {
             value,
             address(value).and_then(|address| self.0.get(&address)),
         ) {
-            // The report has one key or item in each line.
+            // Compact the original text. It is pretty-printed, with one key or item on each line.
             (_, Some(source)) => source
                 .lines()
                 .map(|line| without_space(line.trim()))
@@ -132,7 +137,7 @@ impl JsonSources {
     }
 }
 
-/// Removes the space behind the key of a line, if it has one.
+/// Removes the space after the colon in a line of the form `"key": value`.
 fn without_space(line: &str) -> String {
     let mut values = serde_json::Deserializer::from_str(line).into_iter::<String>();
     values.next();

@@ -10,35 +10,37 @@ use crate::{
 
 /// Something that the tracker's owner has to do.
 ///
-/// Steps, lists and scans run in the background, and each ends with an event. All other actions
-/// take effect at once, in their order.
+/// Steps, container listings and file scans run in the background, and report their result as an
+/// event. All other actions take effect immediately, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TrackerAction {
-    /// Announces the steps for this call `Join`.
+    /// Tells the owner that the following steps for this endpoint belong to this `Join` call.
     BeginStart(JoinRequest),
-    /// Announces the steps for this call `RequestAddress`.
+    /// Tells the owner that the following steps for this endpoint belong to this `RequestAddress`
+    /// call.
     BeginAdoption(AddressRequest),
     /// Runs one step of an endpoint's start.
     Start {
         endpoint: EndpointId,
         step: StartStep,
     },
-    /// Releases what a start has held. A step that is still running is cancelled, and has no event.
+    /// Releases the resources of an endpoint's start. A step that is still running is cancelled,
+    /// and reports no event.
     EndStart(EndpointId),
     /// Runs one step of a container's update.
     Update {
         container: ContainerId,
         step: UpdateStep,
     },
-    /// Releases what an update has held. A step that is still running is cancelled, and has no
-    /// event.
+    /// Releases the resources of a container's update. A step that is still running is cancelled,
+    /// and reports no event.
     EndUpdate(ContainerId),
 
     /// Asks the API for all containers.
     ListContainers,
-    /// Looks for changes in these directories of containers, since the previous scan.
+    /// Checks Docker's directories of these containers for changes since the previous scan.
     ScanFiles(BTreeMap<ContainerId, PathBuf>),
-    /// Connects to the engine without the usual pause.
+    /// Tries to connect to the engine immediately, without waiting for the next retry.
     ConnectNow,
 
     /// Saves the facts about a container, or deletes them.
@@ -51,7 +53,7 @@ pub enum TrackerAction {
         container: ContainerId,
         is_ready: bool,
     },
-    /// Lets WeaveDNS answer the queries that it has held since the daemon's start.
+    /// Lets WeaveDNS answer the queries that it has been delaying since the daemon's start.
     ReleaseQueries,
 
     /// Replaces what `weave doctor` says about a container's rules.
@@ -72,19 +74,18 @@ pub enum TrackerAction {
 /// Answer to a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallAnswer {
-    /// What the caller has waited for has happened.
+    /// The condition that the caller was waiting for is met.
     Done,
     Join(Result<JoinAdmission, StartRefusal>),
-    /// Whether a container that was started through the API proxy has been attached, or else the
-    /// reason.
+    /// Result of attaching a container that was started through the API proxy.
     Attachment(Result<(), String>),
 }
 
 /// Permission for Docker to connect a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JoinAdmission {
-    /// Whether this endpoint brings the multicast route. Docker fails if two endpoints of a
-    /// container do.
+    /// Whether this endpoint adds the multicast route. Docker fails if two endpoints of a container
+    /// add it.
     pub has_multicast_route: bool,
 }
 
@@ -105,14 +106,14 @@ pub enum StartRefusal {
     UnknownLabels,
     #[error("weave cannot connect Docker's bridge to its network: {0}")]
     NoGateway(String),
-    /// Name of the container.
+    /// Contains the name of the container.
     #[error(
         "before Docker 28, weave cannot apply the rules of the container {0} on a named network before it starts: \
          upgrade Docker, or put that container on the network weave. Others that have started at the same moment \
          have failed too: start them again"
     )]
     EngineTooOld(String),
-    /// Name of a Compose service.
+    /// Contains the name of the Compose service that is not placed on this host.
     #[error(
         "the service {0:?} is new, or belongs on another host. After an edit, run 'weave compose setup'. \
          With -f, leave the service out, or add --no-deps"
@@ -122,16 +123,18 @@ pub enum StartRefusal {
     Abandoned,
 }
 
-/// Fault in the rules of a container. Each variant has the container's name.
+/// Problem with enforcing a container's network rules. Each variant contains the container's name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RuleProblem {
-    /// It has had rules, and has no interface of weave any more, so all its interfaces are closed.
+    /// The container had network rules but no longer has a weave interface, so all its traffic is
+    /// blocked.
     CutOff(String),
-    /// It is a sandbox on no network of weave, so all its interfaces are closed.
+    /// The container has the label `weave.egress` but is on no weave network, so all its traffic is
+    /// blocked.
     SandboxCutOff(String),
-    /// It is a sandbox that weave cannot confine, and has stopped. The problem stays until the
-    /// container is removed.
+    /// The container has the label `weave.egress`, and weave has stopped it because it cannot be
+    /// confined. The problem is reported until the container is removed.
     SandboxStopped(String, SandboxObstacle),
-    /// Docker lists it on a network of weave, but the interface is gone.
+    /// Docker lists the container on a weave network, but its interface is gone.
     InterfaceLost(String),
 }

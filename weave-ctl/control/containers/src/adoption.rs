@@ -1,9 +1,10 @@
 //! Plans for the start of an endpoint on a named network (control.md 4.12).
 //!
-//! Such a network is a bridge of Docker, and weave is only its IPAM driver. So `RequestAddress` is
-//! the only call, and it doesn't say which container asks. Before the answer, every container that
-//! might ask is prepared. Afterwards weave waits for the veth that Docker makes, finds out whose it
-//! is, and moves it to the weave bridge. Until then that veth leads nowhere.
+//! A named network is an ordinary Docker bridge for which weave is only the IPAM driver. Docker's
+//! only call is therefore `RequestAddress`, which doesn't say which container it is for. Before
+//! answering, weave prepares every container that is currently starting. Afterwards it waits for
+//! the veth that Docker creates, finds its container, and *adopts* the veth by moving it to the
+//! weave bridge. Until then, the veth has no connectivity.
 
 use crate::start::StartStage;
 use crate::{ContainerId, DockerNetworkId, EndpointId, SavedContainer, StartRefusal, StartStep};
@@ -11,8 +12,8 @@ use crate::{ContainerId, DockerNetworkId, EndpointId, SavedContainer, StartRefus
 /// What is known about an endpoint on a named network when Docker calls `RequestAddress`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddressRequest {
-    /// ID that weave has made up for the endpoint. The next endpoint with this address gets the
-    /// same one.
+    /// ID that weave has made up for the endpoint, since Docker passes none. A later endpoint with
+    /// the same address gets the same ID.
     pub endpoint: EndpointId,
     /// Docker's ID of the network.
     pub network_id: DockerNetworkId,
@@ -23,35 +24,39 @@ pub struct AddressRequest {
     pub host_has_rules: bool,
 }
 
-/// Container that Docker is starting on a named network. It may be the one that asks for an
-/// address.
+/// A container that Docker is starting on a named network, and that the address request may
+/// therefore be for.
 #[derive(Clone, Debug)]
 pub struct StartingContainer {
     pub id: ContainerId,
     pub name: String,
-    /// Whether its description is from Docker 28 or later, which makes a container's namespace
-    /// before its interfaces.
+    /// Whether the container is described by Docker 28 or later, which creates a container's
+    /// namespace before its interfaces.
     pub gets_namespace_first: bool,
-    /// Whether it must not reach Docker's DNS server, which sends its queries from the host. That
-    /// holds for every sandbox.
+    /// Whether the container must be kept from Docker's DNS server, which would forward its queries
+    /// from the host and so bypass its rules. This is true of every container with the label
+    /// `weave.egress`.
     pub limits_lookups: bool,
-    /// Whether network policy limits it, or may do so.
+    /// Whether network policy restricts the container, or might do so.
     pub is_restricted: bool,
     /// Whether it is also on a network that isn't weave's.
     pub has_other_networks: bool,
-    /// Reason why it must not start on any engine.
+    /// Reason to refuse the container regardless of the engine's version.
     pub objection: Option<StartRefusal>,
 }
 
 impl StartingContainer {
-    /// Returns whether closing its port is not enough to keep its rules from its first packet.
+    /// Returns whether the container needs a guard, the nftables table in its namespace that blocks
+    /// unfiltered interfaces. Without one, its first packets could bypass its rules even while its
+    /// weave port is closed.
     #[must_use]
     pub fn needs_guard(&self) -> bool {
         self.limits_lookups || (self.is_restricted && self.has_other_networks)
     }
 }
 
-/// Checks the starting containers whose namespaces exist, and so can get a guard.
+/// Checks the starting containers whose namespaces already exist, which weave can still protect
+/// from inside.
 pub(crate) fn check_visible(containers: &[StartingContainer]) -> Result<(), StartRefusal> {
     match containers
         .iter()
@@ -62,7 +67,8 @@ pub(crate) fn check_visible(containers: &[StartingContainer]) -> Result<(), Star
     }
 }
 
-/// Checks those without a namespace. Nothing can hold them back once the call is answered.
+/// Checks the starting containers that have no namespace yet. Any that needs a guard is refused,
+/// because nothing could block its traffic once Docker's call is answered.
 pub(crate) fn check_hidden(containers: &[StartingContainer]) -> Result<(), StartRefusal> {
     check_visible(containers)?;
 
@@ -72,8 +78,8 @@ pub(crate) fn check_hidden(containers: &[StartingContainer]) -> Result<(), Start
     }
 }
 
-/// Returns the stages from the preparation of the starting containers to the identification of the
-/// right one.
+/// Returns the stages that prepare all starting containers, answer Docker, and identify the
+/// container that the request was for.
 pub(crate) fn plan_for_answer() -> [StartStage; 5] {
     [
         StartStage::Required(StartStep::GuardStarting),
@@ -84,7 +90,7 @@ pub(crate) fn plan_for_answer() -> [StartStage; 5] {
     ]
 }
 
-/// Returns the stages after the identification.
+/// Returns the stages that follow once the container is identified.
 pub(crate) fn plan_for_owner(
     has_namespace: bool,
     saved: Option<SavedContainer>,
@@ -94,8 +100,8 @@ pub(crate) fn plan_for_owner(
     let before_arrival = if has_namespace {
         vec![adopt, StartStage::Optional(StartStep::AdmitOtherInterfaces)]
     } else {
-        // The engine has its answer, so the delay may come too late. The container's first packets
-        // are lost then.
+        // Docker's call is already answered, so pausing the engine may come too late. In that case
+        // the container's first packets are lost.
         vec![
             StartStage::Optional(StartStep::DelayEngine),
             adopt,

@@ -1,6 +1,11 @@
-//! The state of one container, and the course of its updates.
+//! The state of one container, and the progress of its updates.
 //!
-//! A container has one update at a time. Events that arrive meanwhile share the next one.
+//! `ContainerState` collects what events ask for as `RequestedWork`, and turns it into an
+//! `ActiveUpdate`: a sequence of steps that inspects the container and brings its interfaces and
+//! names up to date. A container runs one update at a time. Events that arrive meanwhile are all
+//! handled by the next one.
+//!
+//! A *run* is the time from one start of a container until it exits.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,11 +20,11 @@ use crate::{
     UpdateStep,
 };
 
-/// Time for which an update may go on after a further event. It may be waiting for an address for a
-/// run that has ended.
+/// How long an update may continue after a newer event has arrived. It is then cancelled, because
+/// it may be stuck waiting for an address for a container that has already exited.
 const OVERTIME: Duration = Duration::from_secs(1);
-/// Time after which a change that Docker has announced by a call is inspected, if no event has
-/// reported it.
+/// How long to wait for an event that Docker should send soon. If it doesn't arrive, the container
+/// is inspected anyway.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a container is inspected if it can change without an event.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -47,14 +52,14 @@ pub(crate) struct TrackerContext<'a> {
     pub(crate) actions: &'a mut Vec<TrackerAction>,
 }
 
-/// What events have asked of an update.
+/// The work that events have requested from the next update.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct RequestedWork {
-    /// A run has ended.
+    /// The container has exited, and needs cleaning up.
     ends_run: bool,
     /// The container's present state has to be inspected.
     inspects: bool,
-    /// A run has just begun.
+    /// The container has just started.
     is_start: bool,
     /// Docker has removed the container.
     removes: bool,
@@ -75,22 +80,23 @@ impl RequestedWork {
 
 /// Update in progress.
 struct ActiveUpdate {
-    /// What it was begun for. That is pending again if it is cancelled.
+    /// The work that this update performs. It becomes pending again if the update is cancelled.
     work: RequestedWork,
     current: UpdateStep,
     plan: VecDeque<UpdateStep>,
     /// First failure of a step.
     failure: Option<UpdateFailure>,
-    /// Time at which it is cancelled, because newer events wait.
+    /// Time at which this update is cancelled in favour of newer events.
     cancel_at: Option<Now>,
 }
 
 impl ActiveUpdate {
     fn on_step_failed(&mut self, failure: UpdateFailure) {
         match self.current {
-            // The container runs anyway, and `weave doctor` reports the function that it lacks.
+            // Ignore this failure. The container runs anyway, and `weave doctor` reports what won't
+            // work.
             UpdateStep::VerifyFiles { .. } => return,
-            // The later steps build on these.
+            // Skip the rest of the plan, because the later steps depend on these.
             UpdateStep::Inspect { .. }
             | UpdateStep::CloseInterfaces
             | UpdateStep::Report(ContainerStatus::Running) => {
@@ -102,7 +108,8 @@ impl ActiveUpdate {
         self.failure.get_or_insert(failure);
     }
 
-    /// Returns whether a container that has just started waits for an interface in vain.
+    /// Returns whether a container that has just started is waiting for an interface that it will
+    /// never get.
     fn has_stranded_start(&self) -> bool {
         let kind = self.failure.as_ref().map(|failure| failure.kind);
 
@@ -113,11 +120,11 @@ impl ActiveUpdate {
 /// Current run of a container.
 #[derive(Default)]
 struct ContainerRun {
-    /// Its endpoints on weave's networks, as of the latest inspection.
+    /// The container's endpoints on weave's networks, as of the latest inspection.
     endpoints: Vec<EndpointId>,
 }
 
-/// Client of the API proxy that starts the container.
+/// A client that is starting this container through the API proxy, and waits for it to be attached.
 struct ProxyClient {
     call: CallId,
     /// Time at which Docker confirmed the start to the client.
@@ -129,7 +136,7 @@ struct ProxyClient {
 }
 
 impl ProxyClient {
-    /// Returns the time at which the event for the start counts as lost.
+    /// Returns the time after which we assume that Docker has dropped the start event.
     fn deadline(&self) -> Option<Now> {
         if self.has_seen_start {
             return None;
@@ -146,13 +153,13 @@ pub(crate) struct ContainerState {
     saved: Option<SavedContainer>,
     /// `None` unless the container runs, as far as events and inspections have told.
     run: Option<ContainerRun>,
-    /// Whether WeaveDNS holds all queries until it knows this container, which ran when the daemon
-    /// started.
+    /// Whether WeaveDNS is delaying all queries until it has this container's details. This is set
+    /// for containers that were already running when the daemon started.
     pub(crate) blocks_queries: bool,
 
     pending: RequestedWork,
     update: Option<ActiveUpdate>,
-    /// Time of the next inspection that no event asks for.
+    /// Time at which to inspect the container even if no event arrives.
     recheck_at: Option<Now>,
     retry_delay: Duration,
 
@@ -221,7 +228,8 @@ impl ContainerState {
             }
             ContainerChange::Reconfigured => self.inspect(),
             ContainerChange::StatusChanged if self.is_running() => self.inspect(),
-            // The event for a signal may come after that for the container's end.
+            // Ignore signals to a stopped container, as their event may arrive after the event for
+            // its exit.
             ContainerChange::Signalled(signal) if self.is_running() => {
                 self.on_signal(signal, context)
             }
@@ -229,7 +237,8 @@ impl ContainerState {
         }
     }
 
-    /// Handles the news that the container runs, from a list or from the engine's files.
+    /// Records that the container is running, according to Docker's list of containers or its
+    /// files.
     pub(crate) fn on_found_running(&mut self) {
         self.run.get_or_insert_default();
         self.inspect();
@@ -258,8 +267,9 @@ impl ContainerState {
     }
 
     fn on_died(&mut self) {
-        // Docker takes a container's endpoints before it reports its end. If they are still there,
-        // the event may be about an earlier run, and this one must keep its names.
+        // Docker removes a container's endpoints before it reports the exit. If endpoints still
+        // exist, the event may be about an earlier run, so inspect the container instead of
+        // removing its names.
         if self
             .run
             .as_ref()
@@ -328,7 +338,7 @@ impl ContainerState {
         }
     }
 
-    /// Does all that is due after an event or at a deadline.
+    /// Acts on pending work and expired deadlines. Called after every event and at each deadline.
     pub(crate) fn advance(&mut self, context: &mut TrackerContext<'_>) {
         let now = context.now;
 
@@ -348,7 +358,8 @@ impl ContainerState {
             self.cancel_update(context.actions);
         }
 
-        // Only events cancel an update. A periodic inspection waits for its end.
+        // If newer events are waiting, limit how long the current update may go on. A periodic
+        // inspection does not count as an event, and simply waits.
         if let Some(update) = &mut self.update
             && !self.pending.is_empty()
         {
@@ -410,7 +421,8 @@ impl ContainerState {
         if work.inspects && !work.removes {
             self.recheck_at = None;
 
-            // The API is preferred, because the files lack the image and may be outdated.
+            // Read Docker's files only while its API is unavailable, because they omit the image
+            // and may be outdated.
             let saved = self.saved.clone().filter(|_| !context.engine.is_connected);
             plan.push_back(UpdateStep::Inspect { saved });
         }
@@ -447,8 +459,8 @@ impl ContainerState {
             _ => {
                 self.evaluate(&mut update, outcome, context);
 
-                // The end of a container explains any failure, and Docker reports it only after a
-                // while.
+                // After a failure, check whether the container has exited. That would explain the
+                // failure, and Docker's event for it arrives only later.
                 if update.plan.is_empty() && update.failure.is_some() {
                     update.plan.push_back(UpdateStep::CheckRun);
                 }
@@ -495,7 +507,8 @@ impl ContainerState {
     }
 
     fn on_found_stopped(&mut self) {
-        // An event that arrived during the inspection may be newer than its result.
+        // Keep the run if an event has arrived during the inspection, because the container may
+        // have restarted.
         if !self.pending.inspects {
             self.run = None;
         }
@@ -512,8 +525,8 @@ impl ContainerState {
         self.set_readiness(container.is_unready, &saved, context);
 
         let Some(network) = &container.network else {
-            // The process has ended. If the next run has to be restricted, it must not depend on
-            // Docker's events.
+            // The process has just exited. If the container was cut off, its next run must be too,
+            // so schedule an inspection rather than relying on Docker's events.
             if saved.restricted_pid.is_some() {
                 self.expect_event(context.now);
             }
@@ -534,14 +547,14 @@ impl ContainerState {
         let plan = assessment.plan(context.engine);
         self.show_rule_problem(assessment.problem(), context);
 
-        // Docker has no event for `weave attach` or `weave detach`, which end the first state. A
-        // kill may fail.
+        // Poll in two cases. A cut-off container may be reconnected by `weave attach`, for which
+        // Docker sends no event. And killing a container that cannot be confined may fail.
         if assessment.is_cut_off() || container.obstacle.is_some() {
             self.recheck_by(context.now + RECHECK_INTERVAL);
         }
 
-        // Until the interfaces are really closed, the next inspection must find that it has to
-        // close them.
+        // Record this run as restricted only after its interfaces are really closed. Until then,
+        // keep the old PID, so that the next inspection tries to close them again.
         if !assessment.needs_closing {
             saved.restricted_pid = assessment.is_cut_off().then_some(container.pid);
         }
@@ -567,8 +580,8 @@ impl ContainerState {
         }
     }
 
-    /// Tells WeaveDNS whether the container is ready. One that has got its stop signal is not,
-    /// unless it survives that.
+    /// Tells WeaveDNS whether the container is ready for clients. After its stop signal it counts
+    /// as not ready, until it has survived long enough to have evidently ignored the signal.
     fn set_readiness(
         &mut self,
         is_unready: bool,
@@ -623,13 +636,13 @@ impl ContainerState {
             UpdateOutcome::Stopped => {
                 update.failure = None;
 
-                // The failed steps may have been meant to clean up after the run, or a new run may
-                // have begun.
+                // Inspect the container again soon, because the failed steps may have been its
+                // cleanup, or it may have restarted.
                 self.expect_event(now);
             }
             UpdateOutcome::Done if update.has_stranded_start() => {
-                // A client that waits is told of the failure, so Docker must not start the
-                // container behind its back.
+                // If a proxy client is waiting, it will be told that the start failed. Docker must
+                // then not restart the container without the client's knowledge.
                 let prevents_restart = !self.clients.is_empty();
                 update.plan.push_back(UpdateStep::Kill { prevents_restart });
             }
@@ -654,7 +667,8 @@ impl ContainerState {
             client.failure = Some(failure.reason.clone());
         }
 
-        // After a kill, this inspection finds out whether that has worked.
+        // Retry with backoff. If the container was killed, this inspection checks that the kill
+        // worked.
         self.recheck_by(context.now + self.retry_delay);
         self.retry_delay = (self.retry_delay * 3 / 2).min(MAX_RETRY_DELAY);
 

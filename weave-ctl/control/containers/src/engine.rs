@@ -12,7 +12,7 @@ use crate::saved::data_root;
 /// Interval at which the list of containers is compared with the tracker's state, to find lost
 /// events.
 const LIST_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval at which the engine's files are checked while its API is silent.
+/// Interval at which the engine's files are scanned while its API does not answer.
 const SCAN_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Recurring request, of which at most one is in progress.
@@ -30,7 +30,8 @@ impl EnginePoll {
         }
     }
 
-    /// Begins the request if it is due. Returns whether it was.
+    /// Marks the request as in progress if it is due. Returns whether the caller should send it
+    /// now.
     pub(crate) fn begin_if_due(&mut self, now: Now) -> bool {
         let is_due = self.deadline().is_some_and(|time| time <= now);
         if is_due {
@@ -43,13 +44,13 @@ impl EnginePoll {
 
 /// State of the engine.
 pub(crate) struct EngineState {
-    /// Whether the engine sends events. While it starts it doesn't, but it already starts
-    /// containers.
+    /// Whether the engine's event stream is connected. While Docker is starting up it sends no
+    /// events, although it already starts containers.
     pub(crate) is_connected: bool,
     /// Whether the engine's files have been found to agree with its API since it connected.
     pub(crate) is_verified: bool,
-    /// Whether a container has joined without being identified, so that the next list has to update
-    /// all of them.
+    /// Whether a container has joined a network without being identified. If so, the next listing
+    /// inspects all running containers.
     pub(crate) has_unidentified_start: bool,
     /// Data directories in which the engine has kept containers.
     pub(crate) data_roots: BTreeSet<PathBuf>,
@@ -72,7 +73,8 @@ impl EngineState {
     pub(crate) fn on_connected(&mut self, now: Now) {
         self.is_connected = true;
 
-        // Containers may have been removed while no events arrived.
+        // List the containers right away, because some may have been removed while no events
+        // arrived.
         if self.list != EnginePoll::InProgress {
             self.list = EnginePoll::DueAt(now);
         }

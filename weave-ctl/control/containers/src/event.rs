@@ -6,14 +6,15 @@ use crate::{
     AddressRequest, CallId, ContainerId, DockerNetworkId, EndpointId, StartOutcome, UpdateOutcome,
 };
 
-/// Something that the tracker has to know.
+/// An input to the `ContainerTracker`: an event or call from Docker, or the result of an action.
 #[derive(Clone, Debug)]
 pub enum TrackerEvent {
     /// The engine sends events from now on, and runs these containers.
     EngineConnected { running: BTreeSet<ContainerId> },
     /// The stream of events has ended.
     EngineDisconnected,
-    /// The engine refused the daemon's first request, so there are no containers to wait for.
+    /// The daemon's first connection to the engine was refused, so there are no containers to wait
+    /// for.
     EngineAbsent,
     /// An event of the engine. Docker drops events under load.
     Container {
@@ -35,8 +36,8 @@ pub enum TrackerEvent {
         call: CallId,
         request: AddressRequest,
     },
-    /// Docker's call `EndpointOperInfo`. It cannot be refused, but since Docker 28 the first
-    /// process waits for it.
+    /// Docker's call `EndpointOperInfo`. The answer cannot refuse the container, but since Docker
+    /// 28 the container's process does not start before it.
     EndpointInfo { call: CallId, endpoint: EndpointId },
     /// Docker has taken an endpoint out of its container, or has deleted it.
     EndpointLeft(EndpointId),
@@ -49,7 +50,7 @@ pub enum TrackerEvent {
         call: CallId,
         container: ContainerId,
     },
-    /// Docker has told that client that the container runs.
+    /// Docker has confirmed to the client of an earlier `ProxyStart` that the container is running.
     ProxyStartConfirmed {
         call: CallId,
         container: ContainerId,
@@ -59,7 +60,7 @@ pub enum TrackerEvent {
         call: CallId,
         container: ContainerId,
     },
-    /// The caller of one of the three events above no longer waits.
+    /// The caller of a `ProxyStart` or `AwaitIdle` has stopped waiting for its answer.
     CallWithdrawn {
         call: CallId,
         container: ContainerId,
@@ -76,9 +77,10 @@ pub enum TrackerEvent {
         outcome: UpdateOutcome,
     },
 
-    /// The daemon is stopping. Starts go on, but updates are left to the next daemon.
+    /// The daemon is stopping. Endpoint starts in progress continue, but updates are left to the
+    /// next daemon.
     Stopping,
-    /// Asks for an answer as soon as no start needs this daemon.
+    /// Asks for an answer as soon as no starting container depends on this daemon any more.
     AwaitStarts(CallId),
     /// The time of [`ContainerTracker::next_deadline`](crate::ContainerTracker::next_deadline) has
     /// come.
@@ -91,11 +93,12 @@ pub enum ContainerChange {
     Started,
     Died,
     Removed,
-    /// It was renamed, or connected to the network of a plugin.
+    /// The container was renamed, or connected to a plugin's network.
     Reconfigured,
-    /// Its health or its other networks have changed. That matters only while it runs.
+    /// The container's health or its other networks have changed. This only matters while it is
+    /// running.
     StatusChanged,
-    /// It was sent the signal with this number.
+    /// The container was sent the signal with this number.
     Signalled(i32),
 }
 
@@ -106,7 +109,8 @@ pub struct ContainerList {
     pub stopped: BTreeSet<ContainerId>,
 }
 
-/// What is known about an endpoint when Docker calls `Join`. Docker doesn't say whose it is.
+/// What is known about an endpoint when Docker calls `Join`. The call doesn't say which container
+/// it is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinRequest {
     pub endpoint: EndpointId,
@@ -116,7 +120,7 @@ pub struct JoinRequest {
     pub namespace_path: String,
     /// Whether the namespace is already mounted there.
     pub has_namespace: bool,
-    /// Whether the network has a multicast route that the container lacks.
+    /// Whether the network has a multicast route that the container does not have yet.
     pub wants_multicast_route: bool,
     /// Whether network policy has, or may have, any rule on this host.
     pub host_has_rules: bool,

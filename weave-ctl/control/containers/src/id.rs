@@ -21,7 +21,7 @@ pub struct EndpointId(String);
 #[serde(transparent)]
 pub struct DockerNetworkId(String);
 
-/// Number of a request that waits for an [`CallAnswer`](crate::CallAnswer). The caller chooses it,
+/// Number of a request that waits for a [`CallAnswer`](crate::CallAnswer). The caller chooses it,
 /// and never uses it twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CallId(pub u64);

@@ -14,13 +14,20 @@
 //!   with what it finds. Every event about a container leads to one, so a lost or late event only
 //!   delays the result.
 //!
+//! # Terms
+//!
+//! - A *sandbox* is a container with the label `weave.egress`, which limits where it may connect.
+//! - A *guard* is an nftables table in a container's namespace that blocks unfiltered interfaces.
+//! - A container is *cut off* if all its interfaces are closed, because weave cannot enforce its
+//!   rules.
+//!
 //! # Invariants
 //!
 //! - A container with network rules, or with unknown labels on a host that has rules, has no open
 //!   interface.
 //! - A sandbox that weave cannot confine is refused. If Docker starts it without weave, it is cut
 //!   off or stopped.
-//! - WeaveDNS takes a container's queries from its first packet, and answers them only once it
+//! - WeaveDNS receives a container's queries from its first packet on, and delays them until it
 //!   knows the container.
 //! - Every call gets exactly one answer, unless its caller withdraws it.
 //! - Nothing remains of a container after its removal.

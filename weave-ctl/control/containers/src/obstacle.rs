@@ -1,5 +1,5 @@
-//! Settings with which a container gets around all rules that weave could give it (control.md
-//! 6.11).
+//! Container settings that would let a container bypass any network rules that weave gives it
+//! (control.md 6.11).
 
 /// Reason why a container with the label `weave.egress` must not run. The text tells the user what
 /// to change.
@@ -9,7 +9,7 @@ pub enum SandboxObstacle {
         "a container with the label weave.egress cannot be privileged: create it without --privileged"
     )]
     Privileged,
-    /// Names of the capabilities, without `CAP_`.
+    /// Contains the names of the offending capabilities, without `CAP_`.
     #[error(
         "a container with the label weave.egress must not have {}: create it with --cap-drop={}, or in Compose with \
          'cap_drop: [{}]', and without a --cap-add that gives this back",
@@ -23,14 +23,14 @@ pub enum SandboxObstacle {
          with --net=weave"
     )]
     SharedNetwork,
-    /// A container can enter the network namespace of the processes that it sees, or trace them.
+    /// A container that can see other processes could enter their network namespace, or trace them.
     #[error(
         "a container with the label weave.egress cannot share the processes of the host or of another container: create it \
          without --pid"
     )]
     SharedProcesses,
-    /// Name of the OCI runtime. gVisor and virtual machines have their own network stacks, which
-    /// skip the rules inside the container's namespace.
+    /// Contains the name of the OCI runtime. gVisor and virtual machines have their own network
+    /// stacks, which bypass the rules in the container's namespace.
     #[error(
         "weave cannot apply the label weave.egress under the runtime {0:?}: create the container with --runtime=runc"
     )]

@@ -1,8 +1,9 @@
 //! What the daemon saves about a container, from its first inspection until its removal.
 //!
-//! While the engine starts and restarts its containers, its API is silent. It does write the
-//! description of each container to that container's directory, but without the image. So the
-//! directory and the image are saved from an earlier answer of the API.
+//! While Docker is starting up and restarting its containers, its API does not answer. It does
+//! write each container's description to that container's directory, but without the image's
+//! settings. The daemon therefore saves the directory and the image's settings from an earlier
+//! answer of the API.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,8 @@ const STOP_MARGIN: Duration = Duration::from_secs(120);
 /// SIGINT, SIGKILL and SIGTERM, which stop a container whatever its own stop signal is.
 ///
 /// Docker's event for `docker stop --signal` is the same as for `docker kill --signal`, so only the
-/// signal tells the intent. SIGQUIT is not listed, because it asks Java for a thread dump.
+/// signal reveals the intent. SIGQUIT is left out, because Java treats it as a request for a thread
+/// dump.
 const TERMINATION_SIGNALS: [i32; 3] = [2, 9, 15];
 
 /// Settings that an image passes on to its containers, in the format of `GET /images/ID/json`.
@@ -48,8 +50,8 @@ pub struct SavedContainer {
     pub image: Option<ImageConfig>,
     /// Main process of the latest run.
     pub(crate) pid: Option<u32>,
-    /// Main process of the latest run in which the container was cut off; `None` once that was
-    /// lifted.
+    /// PID of the latest run in which all of the container's interfaces were closed; `None` once
+    /// the container has been reconnected.
     pub(crate) restricted_pid: Option<u32>,
     #[serde(flatten)]
     pub(crate) stop: StopSettings,
@@ -58,7 +60,8 @@ pub struct SavedContainer {
 }
 
 impl StopSettings {
-    /// Returns whether a signal stops the container. Other signals make servers reload their files.
+    /// Returns whether a signal is meant to stop the container, as opposed to, for example,
+    /// reloading it.
     pub(crate) fn is_stopped_by(self, signal: i32) -> bool {
         signal == self.stop_signal || TERMINATION_SIGNALS.contains(&signal)
     }
@@ -76,8 +79,8 @@ impl SavedContainer {
             .filter(|remaining| !remaining.is_zero())
     }
 
-    /// Returns whether an earlier run was restricted until its end, and the run of `pid` has not
-    /// been inspected yet.
+    /// Returns whether the run with this `pid` inherits a restriction: an earlier run was cut off
+    /// until it ended, and this run has not been handled yet.
     pub(crate) fn passes_restriction_to(&self, pid: u32) -> bool {
         self.restricted_pid
             .is_some_and(|restricted| restricted != pid)

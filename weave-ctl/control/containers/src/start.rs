@@ -1,9 +1,11 @@
 //! The start of an endpoint: all that has to happen between Docker's call `Join` and the
 //! container's first packet (control.md 6.9).
 //!
-//! `Join` is the last call that can refuse a container, but Docker adds its own interfaces only
-//! afterwards. How weave gets ahead of those depends on the engine's [`StartOrder`]. Named networks
-//! have no such call, and their own plans (`adoption`).
+//! `Join` is the last call that can refuse a container, but Docker adds the container's other
+//! interfaces only afterwards. How weave filters those before their first packet depends on the
+//! engine's [`StartOrder`]. An `EndpointStart` works through a plan of `StartStage`s for that
+//! order, one step at a time. Named networks have no `Join` call; their plans are in the module
+//! `adoption`.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -43,18 +45,18 @@ pub enum StartStep {
     },
     /// Closes all interfaces inside the container that have no filter yet.
     Guard,
-    /// Makes the engine wait when it opens the file for the namespace, until [`Self::ResumeEngine`]
-    /// or the daemon's end.
+    /// Arranges for the engine to block when it opens the file on which it mounts the container's
+    /// namespace. It stays blocked until [`Self::ResumeEngine`], or until the daemon exits.
     DelayEngine,
     /// Renames the container's end of the interface, so that the start fails unless
     /// [`Self::RevealInterface`] follows.
     HideInterface,
-    /// Waits until the engine has run into [`Self::DelayEngine`].
+    /// Waits until the engine is blocked by [`Self::DelayEngine`].
     WaitForEngine,
     /// Filters the interfaces that Docker has created for the container, but not yet moved into it.
     FilterPendingInterfaces,
-    /// Redirects the container's DNS queries to WeaveDNS, which holds them until an update
-    /// describes the container.
+    /// Redirects the container's DNS queries to WeaveDNS, which delays them until an update has
+    /// described the container.
     ServeDns,
     RevealInterface,
     ResumeEngine,
@@ -66,24 +68,25 @@ pub enum StartStep {
     /// Filters the container's interface on `docker_gwbridge`, and completes its hosts file.
     Configure,
 
-    /// Waits until no other endpoint of the named network looks for its veth, and makes Docker's
-    /// bridge a closed gateway.
+    /// Waits until no other endpoint of the named network is looking for its veth. Then turns
+    /// Docker's bridge into the network's gateway, closed to the veths that Docker attaches to it.
     OpenGateway,
     /// Finds the network's containers that have a namespace, but don't run yet. Succeeds with
     /// [`StartOutcome::Starting`].
     FindStarting {
         data_roots: BTreeSet<PathBuf>,
     },
-    /// Finds those that Docker is starting without a namespace. Succeeds with
-    /// [`StartOutcome::Hidden`].
+    /// Finds the network's containers that Docker is starting, but that have no namespace yet.
+    /// Succeeds with [`StartOutcome::Hidden`].
     ///
-    /// Without the API, each stopped container with a restart policy counts.
+    /// If the API is unavailable, every stopped container with a restart policy is assumed to be
+    /// starting.
     FindHidden {
         is_api_serving: bool,
     },
     /// Gives a guard to each restricted container that [`Self::FindStarting`] has found.
     GuardStarting,
-    /// Redirects the DNS queries of all those containers.
+    /// Redirects the DNS queries of all containers that `FindStarting` has found to WeaveDNS.
     ServeStarting,
     /// Waits for the next veth on Docker's bridge, and sets it down. Docker 28 waits briefly for it
     /// to come up.
@@ -143,24 +146,26 @@ pub enum Restriction {
 /// Order in which the engine builds the network of a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StartOrder {
-    /// The namespace exists at `Join`, so it can get a guard at once. After the last interface the
-    /// engine calls `EndpointOperInfo`. Docker 28 and later start all containers like this, and all
-    /// engines connect running ones so.
+    /// The namespace already exists at `Join`, so weave can block its interfaces right away. The
+    /// engine calls `EndpointOperInfo` after adding the last interface. Docker 28 and later start
+    /// all containers in this order, and all versions use it to connect a running container.
     NamespaceFirst,
-    /// Older engines create all interfaces on the host, then the namespace, and move the interfaces
-    /// there without another call. They are stopped when they open the file on which they mount the
-    /// namespace.
+    /// Older engines create all interfaces on the host, then create the namespace, and move the
+    /// interfaces into it without another call. To get in between, weave blocks the engine when it
+    /// opens the file on which it mounts the namespace.
     InterfacesFirst,
-    /// Docker makes the interface itself, in either order, and calls only its IPAM driver.
+    /// The endpoint is on a named network. Docker creates the interface itself, in either order,
+    /// and calls weave only as its IPAM driver.
     Bridge,
 }
 
 /// Entry in the plan of a start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum StartStage {
-    /// A step without which a restricted container would be open. The start fails with it.
+    /// A step that is needed to enforce a container's rules. If it fails, the container is refused.
     Required(StartStep),
-    /// A step that the container can do without. The next update repeats it, and reports a failure.
+    /// A step that the container can start without. If it fails, the next update repeats it and
+    /// reports any error.
     Optional(StartStep),
     AnswerJoin,
     AwaitInfoCall,
@@ -171,7 +176,7 @@ pub(crate) struct EndpointStart {
     endpoint: EndpointId,
     /// The call `Join`, until it is answered.
     join_call: Option<CallId>,
-    /// Calls `EndpointOperInfo` that are answered at the end.
+    /// Pending `EndpointOperInfo` calls, which are answered when the start is over.
     info_calls: Vec<CallId>,
     container: Option<JoiningContainer>,
     /// Why the container could not be identified.
@@ -202,8 +207,8 @@ impl EndpointStart {
         }
     }
 
-    /// Begins with the call `Join`. Without `data_roots` the daemon follows no engine, and cannot
-    /// identify the container.
+    /// Begins a start for Docker's call `Join`. `data_roots` is `None` if the daemon has no access
+    /// to the engine, in which case the container cannot be identified.
     pub(crate) fn join(
         now: Now,
         call: CallId,
@@ -233,7 +238,7 @@ impl EndpointStart {
         start
     }
 
-    /// Begins with the call `RequestAddress` on a named network.
+    /// Begins a start for Docker's call `RequestAddress` on a named network.
     pub(crate) fn request_address(
         now: Now,
         call: CallId,
@@ -257,10 +262,10 @@ impl EndpointStart {
         start
     }
 
-    /// Begins with the call `EndpointOperInfo` for an endpoint that has started before.
+    /// Handles the call `EndpointOperInfo` for an endpoint whose start is already over.
     ///
-    /// Docker repeats that call whenever the container joins another network, which may be one of
-    /// its own.
+    /// Docker repeats this call whenever the container joins another network. That network may not
+    /// be weave's, so its new interface has to be filtered and admitted.
     pub(crate) fn revisit(
         now: Now,
         call: CallId,
@@ -293,7 +298,7 @@ impl EndpointStart {
         self.container.as_ref().map(|container| &container.id)
     }
 
-    /// Returns whether the engine's files have failed to name the container.
+    /// Returns whether the container could not be identified from the engine's files.
     pub(crate) fn is_unidentified(&self) -> bool {
         self.container.is_none()
             && (self.order == StartOrder::Bridge || !self.identify_error.is_empty())
@@ -304,8 +309,8 @@ impl EndpointStart {
     }
 
     pub(crate) fn on_info_call(&mut self, call: CallId, actions: &mut Vec<TrackerAction>) {
-        // An older engine makes this call before it creates the namespace, so there is nothing to
-        // wait for.
+        // Answer immediately on older engines. They make this call before creating the namespace,
+        // so delaying it would gain nothing.
         if self.order == StartOrder::InterfacesFirst {
             actions.push(done(call));
             return;
@@ -318,14 +323,16 @@ impl EndpointStart {
             return;
         }
 
-        // The step in progress may have missed the interface that this call announces.
+        // Admit the other interfaces once more, because the step in progress may have missed the
+        // new one.
         let admit = StartStage::Optional(StartStep::AdmitOtherInterfaces);
         if !self.plan.contains(&admit) {
             self.plan.push_back(admit);
         }
     }
 
-    /// `saved` has the facts about the container that `outcome` identifies, if it has run before.
+    /// Handles the outcome of the current step, and moves on. If `outcome` identifies a container
+    /// that has run before, `saved` is what the daemon has saved about it.
     pub(crate) fn on_outcome(
         &mut self,
         outcome: StartOutcome,
@@ -362,7 +369,8 @@ impl EndpointStart {
         self.advance(actions);
     }
 
-    /// Extends the plan by what follows from the outcome of a stage.
+    /// Extends the plan according to the outcome of a stage, or returns the reason to refuse the
+    /// container.
     fn evaluate(
         &mut self,
         stage: StartStage,
@@ -375,7 +383,8 @@ impl EndpointStart {
             (_, StartOutcome::StoppedSandboxes(true)) => {
                 return Err(StartRefusal::Unconfined(self.identify_error.clone()));
             }
-            // The container's first update adopts the veth, by what the API says.
+            // No sandbox can be starting, so let Docker continue. The container's first update will
+            // identify it through the API, and adopt its veth.
             (_, StartOutcome::StoppedSandboxes(false)) if self.order == StartOrder::Bridge => {
                 self.plan.push_back(StartStage::AnswerJoin);
             }
@@ -407,7 +416,8 @@ impl EndpointStart {
     ) -> Result<(), StartRefusal> {
         adoption::check_visible(containers)?;
 
-        // A namespace shows nothing on an older engine: it may be that of an earlier request.
+        // On engines before Docker 28, also look for containers without a namespace. Any namespace
+        // that was found there may belong to an earlier request.
         let is_requester_visible = containers
             .iter()
             .any(|container| container.gets_namespace_first);
@@ -447,8 +457,8 @@ impl EndpointStart {
         }
         self.container = Some(container);
 
-        // Even a host without rules labels the port. It may get its first policy or sandbox at any
-        // moment, which closes each port without labels.
+        // Label the port even if this host has no rules yet. A first policy or sandbox may arrive
+        // at any moment, and would block every unlabelled port.
         let saved = saved.cloned();
         self.plan
             .push_back(StartStage::Optional(StartStep::Label { saved }));
@@ -458,8 +468,8 @@ impl EndpointStart {
 
     fn on_failure(&mut self, step: &StartStep, error: String) -> Result<(), StartRefusal> {
         match step {
-            // Without its namespace, nothing could close the other interfaces of a restricted
-            // container.
+            // Refuse the container. Without finding its namespace, we could not block its other
+            // interfaces if it turned out to be restricted.
             StartStep::FindStarting { .. } if self.host_has_rules => {
                 return Err(StartRefusal::Unprotected(error));
             }
@@ -479,8 +489,7 @@ impl EndpointStart {
                 self.identify_error = error;
                 self.plan_without_labels();
             }
-            // Nothing waits for the daemon then, so the steps up to the engine's resumption are
-            // pointless.
+            // The engine won't be paused, so drop the steps that depend on the pause.
             StartStep::DelayEngine => self.plan.retain(|stage| !is_part_of_delay(stage)),
             _ => {
                 tracing::info!(%error, endpoint = %self.endpoint, ?step, "a container starts without a step")
@@ -510,8 +519,8 @@ impl EndpointStart {
         }
     }
 
-    /// Plans the start of a container that is no sandbox, and whose port stays without labels until
-    /// its first update.
+    /// Plans the start of a container whose labels are unknown, but which is known not to be a
+    /// sandbox. Its port gets the labels in its first update.
     fn plan_without_labels(&mut self) {
         if !self.host_has_rules {
             self.plan_for(Restriction::Open);
@@ -531,15 +540,16 @@ impl EndpointStart {
 
         let stages = match (self.order, &self.container) {
             (StartOrder::NamespaceFirst | StartOrder::Bridge, container) => {
-                // The interfaces of a running container are in use, and must not lose allowed
-                // packets.
+                // Don't add a guard to a running container unless it is a sandbox. Its interfaces
+                // are in use, and the guard would drop allowed packets.
                 let is_running = container
                     .as_ref()
                     .is_some_and(|container| container.is_running);
                 plan_with_namespace(self.is_sandbox() || (is_restricted && !is_running))
             }
             (StartOrder::InterfacesFirst, Some(_)) => plan_with_delay(is_restricted),
-            // Before the namespace is mounted, it can be found only through the container's ID.
+            // Don't pause the engine for an unidentified container. Until the namespace is mounted,
+            // it can only be found through the container's ID.
             (StartOrder::InterfacesFirst, None) => plan_with_delay(false)
                 .into_iter()
                 .filter(|stage| !is_part_of_delay(stage))
@@ -549,7 +559,8 @@ impl EndpointStart {
         self.plan.extend(stages);
     }
 
-    /// Goes on to the next stage that has to wait, or to the end.
+    /// Runs the plan up to the next stage that has to wait for an event, or ends the start if there
+    /// is none.
     fn advance(&mut self, actions: &mut Vec<TrackerAction>) {
         self.current = None;
 
@@ -613,9 +624,10 @@ fn plan_with_namespace(needs_guard: bool) -> Vec<StartStage> {
 
 /// Returns the plan for [`StartOrder::InterfacesFirst`].
 ///
-/// Every container is delayed, because Docker's own DNS server knows neither projects nor other
-/// hosts. A restricted one also has its interface hidden: if the daemon dies, the delay ends, and
-/// the start must then fail.
+/// The engine is paused for every container, so that DNS queries are redirected first: Docker's own
+/// server knows neither projects nor other hosts. A restricted container also has its interface
+/// hidden. If the daemon dies, the pause ends, and the hidden interface then makes the start fail
+/// instead of running without rules.
 fn plan_with_delay(is_restricted: bool) -> Vec<StartStage> {
     let before_arrival = if is_restricted {
         vec![

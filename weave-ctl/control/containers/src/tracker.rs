@@ -18,8 +18,8 @@ use crate::{
     JoinRequest, SavedContainer, StartOutcome, StartRefusal, TrackerAction, TrackerEvent,
 };
 
-/// Time for which DNS queries wait after the daemon's start until the running containers are
-/// described.
+/// How long DNS queries are delayed after the daemon's start, at most, while the running containers
+/// are inspected.
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings of a [`ContainerTracker`].
@@ -32,8 +32,9 @@ pub struct TrackerConfig {
     pub epoch: Duration,
 }
 
-/// Wait of WeaveDNS for the containers that ran when the daemon started.
-struct QueryHold {
+/// Delay of all DNS queries until the containers that were running at the daemon's start have been
+/// inspected.
+struct QueryDelay {
     until: Now,
     /// Whether the engine has listed those containers.
     is_listed: bool,
@@ -43,29 +44,29 @@ struct QueryHold {
 ///
 /// ```
 /// use std::time::Duration;
-/// use weave_containers::{Action, ContainerChange, ContainerId, ContainerTracker, Event, TrackerConfig, UpdateStep};
+/// use weave_containers::{ContainerChange, ContainerId, ContainerTracker, TrackerAction, TrackerConfig, TrackerEvent, UpdateStep};
 ///
 /// let config = TrackerConfig { follows_engine: true, epoch: Duration::ZERO };
 /// let mut tracker = ContainerTracker::new(Duration::ZERO, config, Default::default());
 ///
 /// let id = ContainerId::new("4c01db0b339c");
 /// let change = ContainerChange::Started;
-/// tracker.handle(Duration::ZERO, Event::Container { id: id.clone(), change });
+/// tracker.handle(Duration::ZERO, TrackerEvent::Container { id: id.clone(), change });
 ///
 /// let step = UpdateStep::Inspect { saved: None };
-/// assert_eq!(tracker.take_actions(), [Action::Update { container: id, step }]);
+/// assert_eq!(tracker.take_actions(), [TrackerAction::Update { container: id, step }]);
 /// ```
 pub struct ContainerTracker {
     config: TrackerConfig,
     engine: EngineState,
     containers: BTreeMap<ContainerId, ContainerState>,
-    /// Starts in progress. They are not in `containers`, because Docker doesn't say whose an
-    /// endpoint is.
+    /// Endpoint starts in progress. They are kept apart from `containers`, because Docker doesn't
+    /// say which container an endpoint belongs to.
     starts: BTreeMap<EndpointId, EndpointStart>,
-    /// Endpoints that have brought the multicast route, each with the path of its container's
-    /// namespace.
+    /// The endpoints that have added a multicast route, each with the path of its container's
+    /// namespace. This prevents a second endpoint from adding the same route.
     multicast_routes: BTreeMap<EndpointId, String>,
-    query_hold: Option<QueryHold>,
+    query_delay: Option<QueryDelay>,
     is_stopping: bool,
     /// Calls of [`TrackerEvent::AwaitStarts`].
     start_waiters: Vec<CallId>,
@@ -73,7 +74,8 @@ pub struct ContainerTracker {
 }
 
 impl ContainerTracker {
-    /// Starts with what an earlier daemon has saved by [`TrackerAction::Save`].
+    /// Creates a tracker from the state that an earlier daemon has saved with
+    /// [`TrackerAction::Save`].
     #[must_use]
     pub fn new(
         now: Now,
@@ -88,7 +90,7 @@ impl ContainerTracker {
             containers.insert(id.clone(), ContainerState::new(id, Some(saved)));
         }
 
-        let query_hold = config.follows_engine.then_some(QueryHold {
+        let query_delay = config.follows_engine.then_some(QueryDelay {
             until: now + DESCRIPTION_TIMEOUT,
             is_listed: false,
         });
@@ -99,7 +101,7 @@ impl ContainerTracker {
             containers,
             starts: BTreeMap::new(),
             multicast_routes: BTreeMap::new(),
-            query_hold,
+            query_delay,
             is_stopping: false,
             start_waiters: Vec::new(),
             actions: Vec::new(),
@@ -161,7 +163,7 @@ impl ContainerTracker {
 
         self.starts.retain(|_, start| !start.is_over());
         self.answer_start_waiters();
-        self.check_query_hold(now);
+        self.check_query_delay(now);
     }
 
     /// Returns the actions that have been queued since the last call.
@@ -185,13 +187,17 @@ impl ContainerTracker {
                 .deadline()
                 .filter(|_| self.knows_directories())
         };
-        let query_hold = self.query_hold.as_ref().map(|hold| hold.until);
+        let query_delay = self.query_delay.as_ref().map(|delay| delay.until);
         let containers = self
             .containers
             .values()
             .filter_map(ContainerState::next_deadline);
 
-        containers.chain(starts).chain(poll).chain(query_hold).min()
+        containers
+            .chain(starts)
+            .chain(poll)
+            .chain(query_delay)
+            .min()
     }
 
     /// Returns whether the tracker knows no container and no endpoint.
@@ -204,7 +210,8 @@ impl ContainerTracker {
         self.config.follows_engine && !self.is_stopping
     }
 
-    /// Changes the state of one container, and does what is due for it.
+    /// Applies a change to one container's state, and then advances its update. The state is
+    /// created if necessary, and dropped if nothing is left in it.
     fn change(
         &mut self,
         now: Now,
@@ -254,7 +261,10 @@ impl ContainerTracker {
             });
         }
 
-        let is_first_list = self.query_hold.as_ref().is_some_and(|hold| !hold.is_listed);
+        let is_first_list = self
+            .query_delay
+            .as_ref()
+            .is_some_and(|delay| !delay.is_listed);
         for id in running {
             self.change(now, id, |container, _| {
                 container.blocks_queries |= is_first_list;
@@ -262,13 +272,13 @@ impl ContainerTracker {
             });
         }
 
-        if let Some(hold) = &mut self.query_hold {
-            hold.is_listed = true;
+        if let Some(delay) = &mut self.query_delay {
+            delay.is_listed = true;
         }
     }
 
-    /// Inspects the containers whose state differs from the engine's list. The list itself may
-    /// already be outdated.
+    /// Inspects the containers whose state differs from the engine's list. The list is not applied
+    /// directly, because it may already be outdated.
     fn on_listed(&mut self, now: Now, list: Option<ContainerList>) {
         self.engine.on_listed(now);
         let Some(list) = list else {
@@ -302,7 +312,8 @@ impl ContainerTracker {
             self.change(now, id, |container, _| container.on_found_running());
         }
 
-        // The API answers as soon as the engine has restarted its containers.
+        // The engine is restarting its containers, and its API answers as soon as that is done, so
+        // try to connect.
         if !running.is_empty() {
             self.actions.push(TrackerAction::ConnectNow);
         }
@@ -369,7 +380,8 @@ impl ContainerTracker {
     }
 
     fn on_start_outcome(&mut self, now: Now, endpoint: &EndpointId, outcome: StartOutcome) {
-        // Each of these gets a DNS server, which its next update removes if it never runs.
+        // Schedule an update for each of these containers. Each is about to get a DNS server, which
+        // the update removes again if the container never runs.
         if let StartOutcome::Starting(containers) = &outcome {
             for starting in containers {
                 self.change(now, &starting.id, |container, _| {
@@ -398,8 +410,8 @@ impl ContainerTracker {
             return;
         }
 
-        // The container's first queries wait for an update, so that must come even if Docker drops
-        // the event.
+        // Make sure that an update follows even if Docker drops the start event, because the
+        // container's first DNS queries wait for it.
         match start.container_id().cloned() {
             Some(id) => self.change(now, &id, |container, _| container.expect_event(now)),
             None => self.engine.has_unidentified_start |= start.is_unidentified(),
@@ -473,23 +485,23 @@ impl ContainerTracker {
         }
     }
 
-    fn check_query_hold(&mut self, now: Now) {
-        let Some(hold) = &self.query_hold else {
+    fn check_query_delay(&mut self, now: Now) {
+        let Some(delay) = &self.query_delay else {
             return;
         };
 
-        let is_described = hold.is_listed
+        let is_described = delay.is_listed
             && !self
                 .containers
                 .values()
                 .any(|container| container.blocks_queries);
-        if is_described || hold.until <= now {
+        if is_described || delay.until <= now {
             self.release_queries();
         }
     }
 
     fn release_queries(&mut self) {
-        if self.query_hold.take().is_some() {
+        if self.query_delay.take().is_some() {
             self.actions.push(TrackerAction::ReleaseQueries);
         }
     }

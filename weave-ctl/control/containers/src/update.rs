@@ -1,4 +1,8 @@
 //! The steps of an update, and the plan for a running container (control.md 4.3, 4.7, 4.9).
+//!
+//! An update begins by inspecting the container, which yields a `RunningContainer`.
+//! `ContainerAssessment` decides from that whether the container must be cut off or stopped, and
+//! returns the `UpdateStep`s that bring its interfaces and names up to date.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -19,9 +23,10 @@ pub enum UpdateStep {
     /// Has the outcome [`UpdateOutcome::Running`], [`UpdateOutcome::Stopped`],
     /// [`UpdateOutcome::Escaping`] or [`UpdateOutcome::Missing`].
     Inspect { saved: Option<SavedContainer> },
-    /// Tells the node, which releases the addresses and names of a container that has ended.
+    /// Reports the container's status to the node, which releases its addresses and names if it has
+    /// ended.
     Report(ContainerStatus),
-    /// Makes WeaveDNS forget the container's latest run as a client.
+    /// Makes WeaveDNS forget the container as a DNS client.
     EndRun,
     /// Deletes the record of a container that Docker has removed.
     Forget,
@@ -30,14 +35,15 @@ pub enum UpdateStep {
     CloseInterfaces,
     /// Writes this text to the log, and if possible to the container's standard error. Never fails.
     Explain(String),
-    /// Tells WeaveDNS the container's project and networks, by which its queries are answered.
+    /// Tells WeaveDNS the container's project and networks, which determine the answers that it
+    /// gets.
     DescribeDnsClient,
     /// Sets the container's restart policy to `no`.
     DisableRestarts,
     /// Creates or updates the interface of a container of the API proxy or of `weave attach`.
     Attach,
-    /// Redirects the DNS queries of a sandbox with such an interface, because it must not reach
-    /// Docker's server.
+    /// Redirects the DNS queries of a sandbox that was attached by the API proxy or by `weave
+    /// attach`. Docker's own DNS server would let it bypass its rules.
     ServeSandboxDns,
     /// Moves a veth that is still on Docker's bridge for a named network to the weave bridge.
     Adopt(EndpointId),
@@ -51,15 +57,17 @@ pub enum UpdateStep {
     /// Confines the container to the addresses that Docker has recorded for it on
     /// `docker_gwbridge`.
     ConfineOnGatewayBridge,
-    /// Checks that the engine's files say the same as its API, because starts depend on them.
+    /// Checks that the engine's files agree with its API, because weave relies on them to identify
+    /// starting containers.
     VerifyFiles {
         endpoint: EndpointId,
         data_roots: BTreeSet<PathBuf>,
     },
 
-    /// After a failure, finds out whether the run that was inspected has ended.
+    /// After a failure, checks whether the inspected container has exited in the meantime.
     ///
-    /// Has the outcome [`UpdateOutcome::Stopped`] if so, and [`UpdateOutcome::Done`] if it goes on.
+    /// The outcome is [`UpdateOutcome::Stopped`] if it has, and [`UpdateOutcome::Done`] if it is
+    /// still running.
     CheckRun,
     /// Kills the container. With `prevents_restart` its restart policy does not start it again.
     Kill { prevents_restart: bool },
@@ -80,7 +88,8 @@ pub enum UpdateOutcome {
     Failed(UpdateFailure),
     Running(Box<RunningContainer>),
     Stopped,
-    /// The container is a sandbox on no network of weave, and Docker is about to restart it.
+    /// The container is a sandbox on no weave network, and Docker is about to restart it, which
+    /// would let it run without its rules.
     Escaping,
     Missing,
 }
@@ -96,7 +105,7 @@ pub struct UpdateFailure {
 /// Cause of a [`UpdateFailure`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailureKind {
-    /// Docker describes no container during a slow start, or during its own shutdown.
+    /// Docker does not answer, as happens during a slow container start or during its own shutdown.
     EngineSilent,
     /// The container waits for an interface that it cannot get.
     Stranded,
@@ -107,7 +116,7 @@ pub enum FailureKind {
 #[derive(Clone, Debug, Default)]
 pub struct RunningContainer {
     pub name: String,
-    /// Main process. It tells one run from the next.
+    /// PID of the main process, which distinguishes one run of the container from the next.
     pub pid: u32,
     /// The engine's directory for this container.
     pub directory: Option<PathBuf>,
@@ -130,10 +139,11 @@ pub struct RunningContainer {
 /// Network of a running container.
 #[derive(Clone, Debug, Default)]
 pub struct ContainerNetwork {
-    /// Its endpoints that have an interface of weave, or are in `unadopted`.
+    /// The container's endpoints that have a weave interface, and those that are listed in
+    /// `unadopted`.
     pub endpoints: Vec<EndpointId>,
-    /// Its endpoints on named networks whose veths are still on Docker's bridge, as after a crash
-    /// of the daemon.
+    /// The container's endpoints on named networks whose veths were never moved from Docker's
+    /// bridge to weave's, for example because the daemon crashed.
     pub unadopted: Vec<EndpointId>,
     /// Whether Docker lists an endpoint on a network of weave whose interface is gone.
     pub has_lost_endpoint: bool,
@@ -141,9 +151,11 @@ pub struct ContainerNetwork {
     pub has_docker_network: bool,
     /// Whether the API proxy or `weave attach` has attached it, in this run or an earlier one.
     pub has_attachment: bool,
-    /// Whether it has a guard, but no interface of weave any more.
+    /// Whether the container still has the nftables table that blocks unfiltered interfaces, but no
+    /// weave interface.
     pub has_abandoned_guard: bool,
-    /// Whether it is a sandbox without a guard.
+    /// Whether the container has the label `weave.egress`, but not the nftables table that blocks
+    /// unfiltered interfaces.
     pub is_unguarded_sandbox: bool,
 }
 
@@ -162,14 +174,14 @@ impl<'a> ContainerAssessment<'a> {
         network: &'a ContainerNetwork,
         saved: &SavedContainer,
     ) -> Self {
-        // Docker doesn't call weave when it starts a container that is only on other networks. A
-        // container with rules must not get out by being disconnected and started again.
+        // A container with rules must not escape them by being disconnected from weave and
+        // restarted. Docker doesn't call weave for such a start, so detect it here.
         let runs_without_weave =
             network.endpoints.is_empty() && !network.has_attachment && !container.waits_for_weave;
         let has_left = runs_without_weave && saved.passes_restriction_to(container.pid);
 
-        // That includes a sandbox without any network, so that an interface which Docker adds later
-        // is closed from the start.
+        // Also close a sandbox that has no network at all, so that any interface that Docker adds
+        // later is blocked from the start.
         let is_open_sandbox = network.is_unguarded_sandbox && network.endpoints.is_empty();
         let needs_closing = container.obstacle.is_none() && (has_left || is_open_sandbox);
 
@@ -184,7 +196,8 @@ impl<'a> ContainerAssessment<'a> {
         !self.network.endpoints.is_empty()
     }
 
-    /// Returns whether the container has to have rules, but has no interface of weave.
+    /// Returns whether the container needs network rules, but has no weave interface on which to
+    /// enforce them.
     pub(crate) fn is_cut_off(&self) -> bool {
         let Self {
             container, network, ..
@@ -264,7 +277,8 @@ impl<'a> ContainerAssessment<'a> {
     fn plan_to_stop(&self, obstacle: &SandboxObstacle, engine: &EngineState) -> Vec<UpdateStep> {
         let mut plan = Vec::new();
 
-        // The kill must not wait for a silent API. The next run is then inspected again.
+        // Skip this step if the API is unavailable, so that it doesn't delay the kill. If Docker
+        // then restarts the container, it is inspected and killed again.
         if self.container.has_restart_policy && engine.is_connected {
             plan.push(UpdateStep::DisableRestarts);
         }
@@ -276,8 +290,8 @@ impl<'a> ContainerAssessment<'a> {
         plan
     }
 
-    /// Returns whether a sandbox could get a start on its other networks, without weave, just by
-    /// exiting.
+    /// Returns whether a sandbox could escape its rules just by exiting, because Docker would
+    /// restart it on its other networks without calling weave.
     fn could_escape_by_restart(&self) -> bool {
         let Self {
             container, network, ..
@@ -303,8 +317,8 @@ impl<'a> ContainerAssessment<'a> {
             .map(UpdateStep::Adopt)
             .collect();
 
-        // The steps that need the API are left out while it is silent. Each container is updated
-        // again when it answers.
+        // Skip the steps that need the API while it is unavailable. Every container is updated
+        // again once it answers.
         if engine.is_connected {
             plan.push(UpdateStep::Configure);
         }

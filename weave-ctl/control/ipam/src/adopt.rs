@@ -16,7 +16,8 @@ use super::gossip::broadcast;
 use super::operations::{IpamError, IpamReply, RequestId};
 use super::ring::Ring;
 
-/// Time that the reply waits for addresses to be claimed back. The claims continue afterwards.
+/// How long the reply waits for this host to reclaim its addresses from their new owners. The
+/// claims continue after the reply.
 const MAX_WAIT: Duration = Duration::from_secs(20);
 /// Maximum number of adoptions that wait for their reply at the same time.
 const MAX_ADOPTIONS: usize = 16;
@@ -68,8 +69,8 @@ impl Allocator {
             .collect();
         let conflict = match (&found[..], peer) {
             ([only], _) => *only,
-            // Several peers match, but their rings stem from the same first division: any of them
-            // will do.
+            // Several peers match, but their rings all descend from the same initial division, so
+            // any of them will do.
             ([first, rest @ ..], _) if rest.iter().all(|c| c.ring.seeds == first.ring.seeds) => {
                 *first
             }

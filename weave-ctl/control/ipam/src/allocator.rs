@@ -97,7 +97,8 @@ pub struct Allocator {
     /// Named networks, in which members have quotas.
     pub(super) networks: Arc<Networks>,
     pub(super) saved: LastSavedState,
-    /// Half of the allocation range without named networks, while the other half has some.
+    /// The half of the allocation range that is left for the default network, if the other half
+    /// contains named networks.
     pub(super) default_half: Option<Cidr>,
 }
 
@@ -108,7 +109,8 @@ pub(super) struct AllocatorLifecycle {
     pub(crate) stopping: bool,
     /// Whether this peer has given away all its address space.
     pub(crate) departed: bool,
-    /// Peer that has yet to confirm that it knows of the departure.
+    /// Peer to which this one has handed its address space on leaving, until that peer confirms the
+    /// handover.
     pub(super) heir: Option<PeerName>,
     /// Whether the allocator is in read-only mode, because nothing can be saved.
     pub(crate) read_only: bool,
@@ -118,7 +120,8 @@ pub(super) struct AllocatorLifecycle {
     pub(super) knows_attached: bool,
     /// Whether this host, if it is ephemeral, may use its addresses.
     pub(super) has_lease: bool,
-    /// Whether the saved state comes from a backup, and other hosts have yet to correct it.
+    /// Whether the state was restored from a backup and may be outdated. Nothing is allocated until
+    /// other hosts have brought it up to date.
     pub(super) is_on_hold: bool,
 }
 
@@ -263,7 +266,8 @@ impl Allocator {
         let voter = self.bootstrap.paxos.as_ref().and_then(Paxos::voter);
         let owned = self.owned.take_changes();
         let delegations = self.delegations.take_unsaved();
-        // The rest of the ring follows from the delegations.
+        // Save only the part of the ring within the allocation range. The rest can be derived from
+        // the delegations.
         let ring = self.ring.cut_to(self.config.allocation_range.range());
         self.saved
             .advance(self.config.name, &ring, (owned, delegations), voter)
@@ -280,8 +284,8 @@ impl Allocator {
     /// Writes the numbers of free addresses into this peer's ring entries, unless changes cannot be
     /// saved.
     pub(super) fn report_free(&mut self) {
-        // While on hold, a new version of an entry could outrank a version that is missing from the
-        // backup and has given the range away.
+        // Don't change entries after a restore either. Raising an entry's version could override a
+        // newer entry, missing from the backup, that gave the range to another peer.
         if self.lifecycle.read_only || self.lifecycle.is_on_hold {
             return;
         }
@@ -385,7 +389,7 @@ impl Allocator {
 
     /// Reacts to a new or changed ring.
     pub(super) fn ring_updated(&mut self, out: &mut dyn ChannelContext) {
-        // The vote ends because a ring exists.
+        // A ring now exists, so end the vote on creating one.
         self.bootstrap = RingBootstrap::default();
         self.blocks.refused.clear();
 

@@ -22,43 +22,56 @@ use super::space::span;
 const FIRST_BLOCK: u32 = 64;
 const MIN_BLOCK: u32 = 4;
 const MAX_BLOCK: u32 = 1024;
-/// Factor by which a range must be larger than a block to count as the one from which the block was
-/// cut.
+/// A range is assumed to be the one that a block was cut from only if it is this many times larger
+/// than the block.
 const SOURCE_FACTOR: u32 = 4;
-/// Number of free addresses that a host must have to be asked for a reserve. Without it, hosts
-/// would trade the last ones.
+/// Number of free addresses that a host must have before others ask it to fill their reserves.
+/// Without this minimum, hosts would keep passing the last free addresses back and forth.
 const MIN_FREE: u32 = 8;
-/// First and longest delay before a request is repeated.
+/// Initial delay before a request is repeated.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
+/// Longest delay before a request is repeated.
 const MAX_DELAY: Duration = Duration::from_secs(300);
 /// Interval at which unused blocks are returned.
 const RETURN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Number of unused blocks in custom subnets that a permanent host keeps. With them, a project that
-/// was taken down gets its subnet and its static addresses back while no admin is reachable.
+/// Number of unused blocks in user-chosen subnets that a permanent host keeps instead of returning.
+/// This lets a project that was taken down restart with its subnet and static addresses while no
+/// admin is reachable.
 const MAX_KEPT_BLOCKS: usize = 128;
 
-/// Space that a host keeps besides a reserve in the subnets of its addresses.
+/// Address space that a host wants in addition to its usual reserve in each subnet where it has
+/// addresses.
 #[derive(Debug, Default)]
 pub struct SpaceNeeds {
     /// Further subnets with a reserve.
     pub subnets: Vec<Cidr>,
     /// Range that is not returned, although it is unused.
     pub kept: Option<Range>,
-    /// Subnet of which this host wants half, with its owner.
+    /// A subnet of which this host wants to own half, and the peer to ask for it.
     pub wanted: Option<(PeerName, Cidr)>,
 }
 
-/// Requests that have not been met yet.
+/// A request for a block that tops up a reserve.
+struct ReserveRequest {
+    /// Peer to ask.
+    donor: PeerName,
+    subnet: Cidr,
+    /// Number of addresses.
+    count: u32,
+}
+
+/// Requests for address blocks that other peers have not granted yet.
 #[derive(Debug, Default)]
 pub(super) struct BlockRequests {
-    /// Time of the last request ahead of need, and the delay until the next one, by donor and
-    /// subnet.
+    /// For each donor and subnet, the time of the last request to top up the reserve, and the delay
+    /// before it is repeated.
     asked: BTreeMap<(PeerName, Cidr), (Now, Duration)>,
-    /// Time of the unanswered request for waiting allocations, by subnet.
+    /// For each subnet in which allocations are waiting, the time of the unanswered request for
+    /// space.
     pub(crate) awaited: BTreeMap<Cidr, Now>,
-    /// Donors that have refused such a request since the last tick or change of the ring, with the
-    /// subnet.
+    /// Donors and subnets for which such a request was refused since the last tick or change of the
+    /// ring.
     pub(crate) refused: BTreeSet<(PeerName, Cidr)>,
     next_return: Option<Now>,
 }
@@ -87,8 +100,9 @@ impl Allocator {
             .next_power_of_two()
     }
 
-    /// Returns the size of the reserves with which the permanent members together have about a
-    /// quarter of a subnet of `size` addresses. The admins have the rest, and may be down.
+    /// Returns a per-host reserve size at which all permanent members together own about a quarter
+    /// of a subnet of `size` addresses. The rest stays with the admins, and is unavailable while
+    /// they are down.
     fn fair_share(&self, size: u32) -> u32 {
         let Some(members) = self.members() else {
             return 0;
@@ -102,7 +116,8 @@ impl Allocator {
         share.checked_ilog2().map_or(0, |log| 1 << log)
     }
 
-    /// Asks a peer for `count` addresses of a subnet. Returns whether a route leads there.
+    /// Asks a peer for `count` addresses of a subnet. Returns false if there is no route to the
+    /// peer.
     fn request_block(
         &self,
         out: &mut dyn ChannelContext,
@@ -118,7 +133,7 @@ impl Allocator {
         self.send(out, donor, &request).is_ok()
     }
 
-    /// Asks for a block for allocations that wait, unless one is on its way.
+    /// Requests a block for waiting allocations, unless a recent request is still unanswered.
     pub(super) fn request_space(&mut self, out: &mut dyn ChannelContext, subnet: Cidr) {
         let now = out.now();
         let awaited = self.blocks.awaited.get(&subnet);
@@ -130,12 +145,13 @@ impl Allocator {
         let mut donors = self
             .ring
             .peers_with_space(subnet.host_range(), &mut self.rng);
-        // Ask admins first, because a member could give one block to two hosts. After a tick, drop
-        // that preference, as the admin may hang.
+        // Ask admins first, because an ordinary member could give the same block to two hosts. Once
+        // the allocation has waited for a tick, drop that preference, as the admin may be hung.
         let is_new = self.pending.allocates_since.is_none();
         donors.sort_by_key(|donor| !(is_new && self.is_admin(*donor)));
 
-        // Free counts are estimates, so after a tick all donors have their chance.
+        // An ephemeral host asks its lease server first, if that seems to have room. Free counts
+        // are only estimates, so drop this preference after a tick as well.
         let lease_server = self
             .lease_server()
             .filter(|lease_server| is_new && self.donor(out, subnet, count) == Some(*lease_server));
@@ -148,7 +164,7 @@ impl Allocator {
         }
     }
 
-    /// Asks the next donor if this one has refused space for allocations that wait.
+    /// Handles a donor's refusal of space for waiting allocations, by asking the next donor.
     pub(super) fn on_block_refused(
         &mut self,
         out: &mut dyn ChannelContext,
@@ -166,9 +182,9 @@ impl Allocator {
         }
     }
 
-    /// Returns a reachable, permanent weave host with a range in the subnet that has at least
-    /// `least` free addresses: this host's lease server, to which blocks return, or else the admin
-    /// or other host with the most.
+    /// Picks the peer to ask for a reserve. It must be a reachable, permanent weave host with at
+    /// least `least` free addresses in one range of the subnet. This host's lease server is
+    /// preferred, then an admin, and then whoever has the most free addresses.
     fn donor(&self, out: &dyn ChannelContext, subnet: Cidr, least: u32) -> Option<PeerName> {
         let all = self.ring.range;
         let range = span(
@@ -194,8 +210,8 @@ impl Allocator {
             .map(|(_, entry)| entry.peer)
     }
 
-    /// Returns whether this host exchanges blocks with the owner of an entry when no allocation
-    /// waits.
+    /// Returns whether the owner of an entry is suitable for topping up reserves and for taking
+    /// back unused blocks.
     fn is_partner(&self, out: &dyn ChannelContext, entry: &AddressRingEntry) -> bool {
         entry.peer != self.config.name
             && entry.lease_server.is_none()
@@ -204,7 +220,7 @@ impl Allocator {
             && !self.in_conflict(entry.peer)
     }
 
-    /// Returns whether this host may change its ranges although nobody has asked for that.
+    /// Returns whether this host may request or return blocks on its own initiative right now.
     fn may_rearrange(&self) -> bool {
         let lifecycle = &self.lifecycle;
         let is_frozen = lifecycle.stopping || lifecycle.read_only || self.is_paused();
@@ -241,13 +257,9 @@ impl Allocator {
         }
     }
 
-    /// Returns the donor, the subnet and the number of addresses to ask for, if the reserve in a
-    /// subnet is too small.
-    fn reserve_request(
-        &self,
-        out: &dyn ChannelContext,
-        subnet: Cidr,
-    ) -> Option<(PeerName, Cidr, u32)> {
+    /// Returns the request that tops up the reserve in a subnet, if the reserve is too small and a
+    /// donor exists.
+    fn reserve_request(&self, out: &dyn ChannelContext, subnet: Cidr) -> Option<ReserveRequest> {
         let count = self.block_size(subnet);
         let least = match self.space.count_free(subnet.host_range()) {
             0 => MIN_FREE,
@@ -255,7 +267,11 @@ impl Allocator {
             _ => return None,
         };
 
-        Some((self.donor(out, subnet, least)?, subnet, count))
+        Some(ReserveRequest {
+            donor: self.donor(out, subnet, least)?,
+            subnet,
+            count,
+        })
     }
 
     fn fill_reserves(
@@ -268,11 +284,20 @@ impl Allocator {
             .iter()
             .filter_map(|subnet| self.reserve_request(out, *subnet))
             .collect();
-        missing.extend(wanted.map(|(donor, subnet)| (donor, subnet, subnet.range().size() / 2)));
+        missing.extend(wanted.map(|(donor, subnet)| ReserveRequest {
+            donor,
+            subnet,
+            count: subnet.range().size() / 2,
+        }));
 
         let now = out.now();
         let earlier = std::mem::take(&mut self.blocks.asked);
-        for (donor, subnet, count) in missing {
+        for ReserveRequest {
+            donor,
+            subnet,
+            count,
+        } in missing
+        {
             let delay = match earlier.get(&(donor, subnet)) {
                 Some(&(at, delay)) if now < at + delay => {
                     self.blocks.asked.insert((donor, subnet), (at, delay));
@@ -286,8 +311,9 @@ impl Allocator {
         }
     }
 
-    /// Returns the entry from which a block was probably cut: the nearest one below that is much
-    /// larger, as donors give their highest addresses. `None` if the range is no block.
+    /// Returns the entry from which a block was probably cut. Donors give away their highest
+    /// addresses, so this is the nearest much larger entry below the block. Returns `None` if the
+    /// range is too large to be a block.
     fn source_of_block(&self, block: Range) -> Option<&AddressRingEntry> {
         if block.size() > MAX_BLOCK {
             return None;

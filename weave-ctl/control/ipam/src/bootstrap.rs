@@ -30,13 +30,14 @@ pub(crate) const MAX_WAIT: Duration = Duration::from_secs(5);
 const MAX_WAIT_FOR_MISSING: Duration = Duration::from_secs(30);
 /// Interval between two checks whether the topology is complete.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval between two checks by a host that has lost its ring, and the time that it gives the
-/// list of its addresses to reach all peers before its vote.
+/// Interval at which a host that has lost its ring checks whether it may vote. It also waits this
+/// long before voting, so that the announcement of its addresses can reach all peers.
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Growth of the highest accepted round number per second since 1970, far above the real rate.
-/// Higher rounds are ignored: a forged maximum could never be outbid, and would block the vote. As
-/// the limit keeps growing, any accepted round can be outbid a moment later.
+/// Paxos rounds are only accepted up to this number times the Unix time in seconds, which is far
+/// above any real round. Without a limit, a forged maximum round could never be outbid, and would
+/// block the vote. Because the limit keeps growing, any accepted round can be outbid a moment
+/// later.
 const ROUNDS_PER_SECOND: u64 = 1 << 20;
 
 /// Returns the highest round accepted at the current time.
@@ -64,7 +65,8 @@ pub(super) struct RingBootstrap {
     voters: BTreeSet<PeerName>,
     /// Time of the next attempt for a proposal or vote that had to wait for the topology.
     next_attempt: Option<Now>,
-    /// Peers that a host that has lost its ring has told of its addresses, and when.
+    /// If this host has lost its ring: the peers to which it has announced its addresses, and when
+    /// it did so.
     announced: Option<(BTreeSet<PeerName>, Now)>,
 }
 
@@ -95,8 +97,9 @@ impl Allocator {
         }
     }
 
-    /// Returns whether this host has lost its ring, and must not yet help to create another one,
-    /// not even by saying that it is an observer.
+    /// Returns whether this host has lost its ring and must keep waiting for the rest of the
+    /// cluster. Until then it takes no part in creating a new ring, and does not even declare
+    /// itself an observer.
     pub(super) fn awaits_cluster(&mut self, out: &dyn ChannelContext) -> bool {
         if !self.lifecycle.had_ring {
             return false;
@@ -212,8 +215,8 @@ impl Allocator {
             return false;
         }
 
-        // Other proposers are content with a majority. A peer that has made no promise may be
-        // waiting for the ring.
+        // A host that has lost its ring votes only once every peer has answered, although other
+        // proposers are content with a majority. A silent peer may still have the old ring.
         if self.lifecycle.had_ring
             && let Some(paxos) = self.bootstrap.paxos.as_ref()
         {
@@ -236,7 +239,7 @@ impl Allocator {
     /// create a second ring.
     fn may_vote(&mut self, out: &dyn ChannelContext) -> bool {
         if self.lifecycle.read_only {
-            // A vote must be saved, so check again later.
+            // A vote has to be saved to disk, which is impossible right now, so check again later.
             self.bootstrap.next_attempt = Some(out.now() + CHECK_INTERVAL * 20);
             return false;
         }
@@ -296,7 +299,8 @@ impl Allocator {
         };
         paxos.set_reachable_peers(out.membership().peers);
         if voting_for >= MAX_WAIT {
-            // Peers that have declared to vote may still be waiting for an unreachable peer.
+            // Stop waiting for silent peers. Keep waiting for declared voters, which may themselves
+            // be waiting for an unreachable peer.
             peers.retain(|peer| self.bootstrap.voters.contains(peer));
         }
 

@@ -18,8 +18,8 @@ use super::ring::{Ring, RingError};
 
 /// Maximum number of conflicts remembered.
 pub(crate) const MAX_CONFLICTS: usize = 16;
-/// Time that a conflict outlives the connection to its peer, which may have closed the connection
-/// because of the conflict.
+/// How long a conflict is remembered after its peer has become unreachable. The peer may have
+/// disconnected precisely because of the conflict.
 const EXPIRY: Duration = Duration::from_secs(600);
 
 /// Contradictions between this peer and others.
@@ -33,11 +33,12 @@ pub(super) struct Conflicts {
 /// Cause of a conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RingConflictKind {
-    /// Different peers in the first division.
+    /// The rings were first divided among different sets of peers, so they were created
+    /// independently.
     Seeds,
-    /// Different `--ipalloc-range`.
+    /// The peers have different values of `--ipalloc-range`.
     Range,
-    /// Range in use by two owners.
+    /// The rings assign a range that is in use to different owners.
     Entries,
     /// A Weave Net peer refuses this peer's ring, although this peer can merge that peer's ring.
     Refused,
@@ -84,8 +85,8 @@ impl RingConflict {
         }
     }
 
-    /// Returns whether the conflict is confirmed. Two messages that cross can look like a refusal,
-    /// so a refusal must be seen twice.
+    /// Returns whether the conflict is confirmed. A refusal must be seen twice, because two
+    /// messages that cross in transit can look like one.
     fn is_confirmed(&self) -> bool {
         self.kind != RingConflictKind::Refused || self.seen > 1
     }
@@ -153,8 +154,8 @@ impl Allocator {
         self.conflicts.end(|c| c.peer == peer);
     }
 
-    /// Ends the conflicts that a change of this peer's ring has resolved, judged by the latest ring
-    /// of each peer.
+    /// Ends the conflicts that a change of this peer's ring has resolved, by retrying the merge
+    /// with each peer's latest ring.
     pub(super) fn remove_resolved_conflicts(&mut self) {
         let ring = &self.ring;
         let space = &self.space;

@@ -24,7 +24,8 @@ pub(super) struct DelayedReleases {
     pub(crate) dead: HashMap<OwnerId, Now>,
     /// Addresses that are assigned to network interfaces on this host.
     pub(crate) attached: HashSet<Address>,
-    /// Addresses that are spared for the successors of containers, each until a time.
+    /// Addresses that are reserved for the replacements of their containers, each with the time
+    /// when that ends.
     spared: BTreeMap<Address, Now>,
 }
 
@@ -50,15 +51,16 @@ impl Allocator {
         self.cancel_pending(|pending| pending == id);
     }
 
-    /// Makes an address, which may still be in use, the last choice for allocations during `time`.
-    /// It can still be claimed.
+    /// Makes an address the last choice for new allocations during `time`, so that its container's
+    /// replacement can get it back. The address may still be in use, and can still be claimed
+    /// explicitly.
     pub fn spare(&mut self, now: Now, addr: Address, time: Duration) {
         self.containers.spared.insert(addr, now + time);
     }
 
-    /// Allocates an address in `range` that is neither spared nor `unwanted`. With host keys it
-    /// prefers space that an admin has confirmed: a member could have given the rest to another
-    /// host too.
+    /// Allocates an address in `range` that is neither reserved by `spare` nor `unwanted`. With
+    /// host keys, it prefers space that an admin has confirmed, because a member could have given
+    /// unconfirmed space to another host too.
     pub(super) fn take_unspared(
         &mut self,
         range: Range,
@@ -79,8 +81,8 @@ impl Allocator {
             return self.take_outside(range, &avoided);
         }
 
-        // Avoid ranges of a single address: this member got each for a container that asked for it,
-        // and that may ask again.
+        // Avoid ranges of a single address. This host got each of them for a container that asked
+        // for that specific address, and that may ask for it again.
         let owned = self.ring.owned_ranges(self.config.name).into_iter();
         avoided.extend(owned.filter(|owned| owned.size() == 1));
         let unconfirmed = self

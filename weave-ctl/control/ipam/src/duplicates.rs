@@ -60,7 +60,8 @@ impl Allocator {
         if self.ring.is_empty() {
             duplicates.reserved_at = now;
         } else {
-            // An address that is not claimed in time belongs to a container that has ended.
+            // Drop the reservations once the ring has existed for a while. An address that was not
+            // claimed by then belongs to a container that has ended.
             let is_current = now.saturating_sub(duplicates.reserved_at) < EXPIRY;
             duplicates.reserved.retain(|_| is_current);
         }
@@ -85,8 +86,8 @@ impl Allocator {
         })
     }
 
-    /// Announces the addresses in use on this host. Without a ring, they are those of the pending
-    /// claims.
+    /// Announces the addresses in use on this host. Without a ring, the addresses of pending claims
+    /// are included.
     pub(super) fn send_addresses(&mut self, now: Now) {
         self.conflicts.duplicates.announced_at = Some(now);
 
@@ -154,7 +155,8 @@ impl Allocator {
             }
         }
 
-        // The other peer may not know of the conflict, and then does not announce its addresses.
+        // Tell the other peer about new duplicates. It may be unaware of the conflict, and so not
+        // be comparing addresses.
         if !reply.is_empty() {
             self.outbox
                 .send(peer, TakeoverMessage::InUse { addresses: reply });

@@ -27,7 +27,8 @@ use super::versions::AnnouncedVersions;
 /// Placeholder for queued gossip, which is encoded from the current state when it is sent.
 struct CurrentState;
 
-/// Range that nobody uses. A request for it asks only for an answer.
+/// Range that nobody uses. Requesting space in it serves as a ping: the peer's refusal shows that
+/// it has processed the earlier messages.
 pub(super) const NOWHERE: Range = Range { start: 0, end: 1 };
 
 /// Minimum time between two log lines about unusable messages.
@@ -38,7 +39,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct IpamGossipState {
     pub(crate) announced: AnnouncedVersions,
     pub(crate) initial_sync: InitialSync,
-    /// Whether a neighbour has had no delegations that this host lacks, or has sent them.
+    /// Whether this host has synchronised its delegations with at least one neighbour.
     pub(crate) has_compared_delegations: bool,
     skipped: SkippedMessages,
 }
@@ -110,8 +111,8 @@ impl Allocator {
             return self.on_ring(out, &theirs);
         }
 
-        // Peers forward only rings. A state without a ring therefore comes from the neighbour
-        // itself.
+        // Peers only forward states that contain a ring, so this state is the neighbour's own. The
+        // neighbour has no ring any more, which ends any conflict with it.
         if let Some(neighbour) = out
             .neighbour()
             .filter(|n| sender.is_none_or(|s| s == n.name))
@@ -228,8 +229,8 @@ impl Allocator {
         self.gossip.skipped.messages
     }
 
-    /// Handles a request for space. `count` is the number of addresses, which Weave Net does not
-    /// give.
+    /// Handles a request for space. `count` is the number of addresses wanted; Weave Net peers
+    /// don't send one.
     fn on_space_request(
         &mut self,
         out: &mut dyn ChannelContext,
@@ -237,10 +238,12 @@ impl Allocator {
         range: Range,
         count: Option<u32>,
     ) {
-        // During a conflict, the requester has a different ring. While allocation is paused, the
-        // space may already belong to another peer. In read-only mode, no grant can be saved. The
-        // requester asks again later. A larger block may contain addresses that other hosts are
-        // about to claim. The record of a new network may still be on its way.
+        // Ignore the request for now, since the requester will ask again, if:
+        // - its ring conflicts with ours;
+        // - allocation is paused, so that our space may already belong to another peer;
+        // - we have not yet heard of the requester, or of the network that the range belongs to;
+        // - a block could include addresses that other hosts are about to claim;
+        // - we cannot save a grant, or have not yet synchronised with our neighbours.
         let must_wait = self.in_conflict(from)
             || self.is_paused()
             || !self.knows_terms_of(from)
@@ -252,13 +255,15 @@ impl Allocator {
             return;
         }
 
-        // With host keys the ring covers that address, but it must not be granted.
+        // With host keys the ring does cover `NOWHERE`, so refuse it explicitly. It must never be
+        // granted.
         if range == NOWHERE && self.has_host_keys() {
             let _ = self.send(out, from, &IpamUnicast::SpaceDenied(range));
             return;
         }
 
-        // The requester has yet to hear of the new owner, whom it then asks.
+        // Stay silent if the requested address has a new owner. The requester will learn of that
+        // owner and ask there.
         let is_passed_on = range.size() == 1
             && self.ring.range.contains(range.start)
             && self.ring.owner(range.start) != Some(self.config.name);
@@ -266,8 +271,8 @@ impl Allocator {
             return;
         }
 
-        // An ephemeral host gives space only to its lease server. The requester then sees the new
-        // owner, and asks there.
+        // An ephemeral host only ever gives space to its lease server. The requester then sees the
+        // new owner and asks there.
         let receiver = self.lease_server().unwrap_or(from);
         match self
             .donate_to(out, from, range, count)
@@ -285,9 +290,9 @@ impl Allocator {
         self.send_state(out, from);
     }
 
-    /// Assigns a range that this peer has taken out of its space to another one, and tells all
-    /// peers. Returns false if that is not possible; the range then returns to the space with the
-    /// end of the operation.
+    /// Assigns a range, which the caller has already removed from this peer's free space, to the
+    /// peer `to`, and tells all peers. Returns false if that is not possible, in which case
+    /// `finish` puts the range back.
     pub(super) fn grant(
         &mut self,
         out: &mut dyn ChannelContext,
@@ -344,7 +349,8 @@ impl Allocator {
         }
 
         match count {
-            // A smaller block could consist only of the subnet's first and last address.
+            // For a small block, leave out the subnet's first and last address, or it might contain
+            // nothing else.
             Some(count) if count < 4 || self.space.count_free(usable) < 8 => {
                 self.space.donate_block(usable, count)
             }
@@ -355,7 +361,7 @@ impl Allocator {
 }
 
 impl Channel for Allocator {
-    /// The ring is accepted or refused as a whole, so its owners have no shares.
+    /// The ring is accepted or refused as a whole, so there is no separate limit for each owner.
     fn limits(&self) -> ChannelLimits {
         ChannelLimits {
             per_origin: MAX_ENTRIES,
@@ -406,8 +412,8 @@ impl Channel for Allocator {
         let used = state.is_some_and(|state| self.on_state(out, Some(from), state));
         self.finish();
 
-        // An observer has no part in the vote, so its own state would make the sender look like an
-        // observer too.
+        // An observer relays the original payload. Its own state contains no votes, and would make
+        // the sender look like an observer too.
         let is_observing = self.ring.is_empty() && self.bootstrap.paxos.is_none();
         Ok(used.then(|| {
             if is_observing {
@@ -430,8 +436,8 @@ impl Channel for Allocator {
         }
 
         self.finish();
-        // Peers behind this one may be waiting for a ring, too. Later changes reach them by the
-        // owners' broadcasts.
+        // Forward the state only if it gave us our first ring, because peers behind us may be
+        // waiting for one too. Later changes reach them through the owners' broadcasts.
         Ok((!had_ring && self.has_ring()).then(current_state))
     }
 
@@ -472,8 +478,8 @@ impl Channel for Allocator {
         self.peers.clock_offsets.remove(&peer);
         self.on_peer_unreachable(peer);
         if self.ring.owns(peer) {
-            // `rmpeer` needs the nickname, which an owner that left soon after joining may not have
-            // gossiped.
+            // Keep the nickname of a peer that owns space, because `rmpeer` needs it. A peer that
+            // left soon after joining may never have gossiped it.
             self.learn_nickname(peer, nickname);
         } else if peer != self.config.name {
             self.peers.nicknames.remove(&peer);

@@ -1,11 +1,11 @@
-//! Address space of ephemeral hosts (control.md 1.22). It is leased from the admin that has
-//! admitted the host, its *lease server*.
+//! Address space of ephemeral hosts (control.md 1.22). Such a host leases its space from its *lease
+//! server*, the admin that admitted it.
 //!
 //! # Invariants
-//! - Each entry of an ephemeral host names the lease server, who therefore recognises it after the
-//!   host has been forgotten.
-//! - An ephemeral host gives space to nobody but its lease server, so a takeover by the lease
-//!   server takes nothing from a third host.
+//! - Each ring entry of an ephemeral host names its lease server, which can therefore still
+//!   recognise the entry after the host has left the roster.
+//! - An ephemeral host gives space only to its lease server, so a takeover by that server takes
+//!   nothing from a third host.
 //! - An ephemeral host without a lease allocates nothing.
 
 use std::collections::BTreeSet;
@@ -26,14 +26,16 @@ impl Allocator {
         }
     }
 
-    /// Returns whether it is known on what terms a peer gets space.
+    /// Returns whether we know if a peer is permanent or ephemeral. With host keys, this requires
+    /// it to be in the roster.
     pub(super) fn knows_terms_of(&self, peer: PeerName) -> bool {
         self.members().is_none_or(|members| members.is_listed(peer))
     }
 
     pub(super) fn lease_server_of(&self, peer: PeerName) -> Option<PeerName> {
         let members = self.members()?;
-        // A revoked host must not go on without a lease.
+        // For this host, use its own credentials. After a revocation it is no longer a member, but
+        // must still count as ephemeral.
         let own = if peer == self.config.name {
             members.credentials().own()
         } else {
@@ -70,8 +72,8 @@ impl Allocator {
         hash(&bounds.flat_map(u32::to_be_bytes).collect::<Vec<_>>())
     }
 
-    /// Takes over the space that is leased from this host to hosts that the roster no longer lists.
-    /// That includes blocks of which this host has heard only after the removal.
+    /// Takes back the space that this host has leased to hosts that are no longer in the roster.
+    /// This includes blocks that it learned about only after their removal.
     pub fn take_over_expired(&mut self, out: &mut dyn ChannelContext) {
         let us = self.config.name;
         let leased = self

@@ -20,11 +20,13 @@ use weave_types::name::PeerName;
 
 use super::ring::{AddressRingEntry, Ring, RingError};
 
-/// Entries of a merged ring.
+/// Entries of a merged ring, as far as the merge has progressed.
 struct MergedEntries {
     entries: Vec<AddressRingEntry>,
     /// Whether the merge has changed our ring.
     changed: bool,
+    /// Owner of the previous entry, if that was copied from our ring.
+    last_owner: Option<PeerName>,
 }
 
 /// Policy for received entries that assign a range of this peer to another peer.
@@ -40,8 +42,8 @@ pub(crate) enum MergePolicy<'a> {
 }
 
 impl MergePolicy<'_> {
-    /// Returns whether the peer `us` would keep a range of its own against the received entry
-    /// `new`.
+    /// Returns whether the peer `us` keeps its range, although the received entry `new` assigns it
+    /// to another peer.
     fn keeps(self, us: PeerName, new: &AddressRingEntry) -> bool {
         match self {
             Self::KeepOwned(recent) => {
@@ -64,8 +66,8 @@ impl Ring {
         self.merge_with_policy(theirs, has_allocations, MergePolicy::AcceptNewOwner)
     }
 
-    /// Returns the error with which a Weave Net peer that holds the ring `theirs` will refuse this
-    /// ring. The `free` fields of its entries show which ranges it uses.
+    /// Predicts the error with which a Weave Net peer whose ring is `theirs` will refuse this ring.
+    /// The free counts in its entries reveal which ranges it uses.
     #[must_use]
     pub(crate) fn refused_by(&self, theirs: &Ring) -> Option<RingError> {
         theirs
@@ -78,8 +80,8 @@ impl Ring {
             .err()
     }
 
-    /// Returns whether the free counts show that the holder of this ring has allocated addresses in
-    /// an entry that overlaps `range`.
+    /// Returns whether the free counts show that the peer that sent this ring has allocated
+    /// addresses in an entry that overlaps `range`.
     fn reports_use_of(&self, range: Range) -> bool {
         self.ranges().any(|(part, entry)| {
             let distance = self.distance(entry.token, self.token_after(entry.token));
@@ -102,8 +104,9 @@ impl Ring {
             return Err(RingError::DifferentRange);
         }
 
-        let MergedEntries { entries, changed } =
-            self.merge_entries(theirs, has_allocations, policy)?;
+        let MergedEntries {
+            entries, changed, ..
+        } = self.merge_entries(theirs, has_allocations, policy)?;
         let seeds = if self.seeds.is_empty() {
             &theirs.seeds
         } else {
@@ -140,114 +143,140 @@ impl Ring {
         }
     }
 
+    /// Merges the entries of both rings, which are sorted by token.
     fn merge_entries(
         &self,
         theirs: &Ring,
         has_allocations: impl Fn(Range) -> bool,
         policy: MergePolicy<'_>,
     ) -> Result<MergedEntries, RingError> {
-        let us = self.peer;
-        let in_use = |token, next| self.parts(token, next).any(&has_allocations);
-        let mut result = Vec::with_capacity(self.entries.len().max(theirs.entries.len()));
-        let mut changed = false;
-        // Owner of the previous entry, if that was copied from this ring.
-        let mut last = None;
+        let mut merged = MergedEntries {
+            entries: Vec::with_capacity(self.entries.len().max(theirs.entries.len())),
+            changed: false,
+            last_owner: None,
+        };
         let mut their_entries = theirs.entries.iter().peekable();
 
         for (index, ours) in self.entries.iter().enumerate() {
             while let Some(new) = their_entries.next_if(|t| t.token < ours.token) {
-                if self.is_illegal_split(new, policy) {
-                    result.push(self.reclaiming_entry(new));
-                    changed = true;
-                    continue;
-                }
-                if last == Some(us) && new.peer != us && in_use(new.token, ours.token) {
-                    return Err(RingError::OwnedByUs(new.peer, new.token.into()));
-                }
-                result.push(*new);
-                last = None;
-                changed = true;
+                self.merge_new_token(&mut merged, new, policy, || {
+                    self.parts(new.token, ours.token).any(&has_allocations)
+                })?;
             }
 
             let Some(new) = their_entries.next_if(|t| t.token == ours.token) else {
-                result.push(*ours);
-                last = Some(ours.peer);
+                merged.entries.push(*ours);
+                merged.last_owner = Some(ours.peer);
                 continue;
             };
 
-            let owner_uses_it = || ours.peer == us && in_use(ours.token, self.next_token(index));
-            let order = serial::order(new.version.into(), ours.version.into(), u32::MAX.into());
-            // Another peer has taken an entry of this peer, or has a wrong free count for it.
-            // Without a newer version, others would use that until the next change.
-            let is_miscounted =
-                new.peer == us && new.free != ours.free && policy != MergePolicy::WeaveNet;
-            let keeps_range = policy.keeps(us, new);
-            let differs = keeps_range || is_miscounted;
-            if ours.peer == us
-                && (keeps_range || new.peer == us)
-                && let Some(version) = records::correction(
-                    ours.version.into(),
-                    new.version.into(),
-                    differs,
-                    u32::MAX.into(),
-                )
-            {
-                result.push(AddressRingEntry {
-                    version: version as u32,
-                    ..*ours
-                });
-                // A later version of this peer's own entry is from before a restart, and may come
-                // with a split of the range that this peer has made and forgotten.
-                last = (keeps_range || order.is_eq()).then_some(us);
-                changed = true;
-                continue;
-            }
-
-            let keep = match order {
-                Ordering::Less => true,
-                Ordering::Equal if new.peer == ours.peer => true,
-                Ordering::Equal if owner_uses_it() => {
-                    return Err(RingError::Inconsistent(
-                        ours.token.into(),
-                        ours.peer,
-                        new.peer,
-                    ));
-                }
-                Ordering::Equal => ours.free >= new.free,
-                Ordering::Greater if policy == MergePolicy::WeaveNet && owner_uses_it() => {
-                    return Err(RingError::UpdateOfOurs {
-                        token: ours.token.into(),
-                        version: ours.version,
-                        peer: new.peer,
-                        new_version: new.version,
-                    });
-                }
-                Ordering::Greater => false,
-            };
-
-            result.push(if keep { *ours } else { *new });
-            last = keep.then_some(ours.peer);
-            changed |= !keep;
+            self.merge_same_token(&mut merged, ours, new, policy, || {
+                ours.peer == self.peer
+                    && self
+                        .parts(ours.token, self.next_token(index))
+                        .any(&has_allocations)
+            })?;
         }
 
+        // After our last token, a split of our range is refused whether or not the range is in use.
         for new in their_entries {
-            if self.is_illegal_split(new, policy) {
-                result.push(self.reclaiming_entry(new));
-                changed = true;
-                continue;
-            }
-            if last == Some(us) && new.peer != us {
-                return Err(RingError::OwnedByUs(new.peer, new.token.into()));
-            }
-            result.push(*new);
-            last = None;
-            changed = true;
+            self.merge_new_token(&mut merged, new, policy, || true)?;
         }
 
-        Ok(MergedEntries {
-            entries: result,
-            changed,
-        })
+        Ok(merged)
+    }
+
+    /// Adds a received entry whose token is not in our ring. `is_in_use` tells whether this peer
+    /// uses addresses in the range that the entry would take over.
+    fn merge_new_token(
+        &self,
+        merged: &mut MergedEntries,
+        new: &AddressRingEntry,
+        policy: MergePolicy<'_>,
+        is_in_use: impl FnOnce() -> bool,
+    ) -> Result<(), RingError> {
+        if self.is_illegal_split(new, policy) {
+            merged.entries.push(self.reclaiming_entry(new));
+            merged.changed = true;
+            return Ok(());
+        }
+        if merged.last_owner == Some(self.peer) && new.peer != self.peer && is_in_use() {
+            return Err(RingError::OwnedByUs(new.peer, new.token.into()));
+        }
+
+        merged.entries.push(*new);
+        merged.last_owner = None;
+        merged.changed = true;
+        Ok(())
+    }
+
+    /// Chooses between our entry and a received entry with the same token. `is_used_by_us` tells
+    /// whether this peer owns the entry and uses addresses in it.
+    fn merge_same_token(
+        &self,
+        merged: &mut MergedEntries,
+        ours: &AddressRingEntry,
+        new: &AddressRingEntry,
+        policy: MergePolicy<'_>,
+        is_used_by_us: impl Fn() -> bool,
+    ) -> Result<(), RingError> {
+        let us = self.peer;
+        let order = serial::order(new.version.into(), ours.version.into(), u32::MAX.into());
+
+        // If the received entry takes our range or has a wrong free count for it, republish our
+        // entry with a newer version. Otherwise other peers would use the wrong entry until our
+        // next change.
+        let is_miscounted =
+            new.peer == us && new.free != ours.free && policy != MergePolicy::WeaveNet;
+        let keeps_range = policy.keeps(us, new);
+        let differs = keeps_range || is_miscounted;
+        if ours.peer == us
+            && (keeps_range || new.peer == us)
+            && let Some(version) = records::correction(
+                ours.version.into(),
+                new.version.into(),
+                differs,
+                u32::MAX.into(),
+            )
+        {
+            merged.entries.push(AddressRingEntry {
+                version: version as u32,
+                ..*ours
+            });
+            // A newer version of our own entry must date from before a restart. It may come with a
+            // split that we made and then forgot, so clear `last_owner` in that case to accept the
+            // split.
+            merged.last_owner = (keeps_range || order.is_eq()).then_some(us);
+            merged.changed = true;
+            return Ok(());
+        }
+
+        let keep = match order {
+            Ordering::Less => true,
+            Ordering::Equal if new.peer == ours.peer => true,
+            Ordering::Equal if is_used_by_us() => {
+                return Err(RingError::Inconsistent(
+                    ours.token.into(),
+                    ours.peer,
+                    new.peer,
+                ));
+            }
+            Ordering::Equal => ours.free >= new.free,
+            Ordering::Greater if policy == MergePolicy::WeaveNet && is_used_by_us() => {
+                return Err(RingError::UpdateOfOurs {
+                    token: ours.token.into(),
+                    version: ours.version,
+                    peer: new.peer,
+                    new_version: new.version,
+                });
+            }
+            Ordering::Greater => false,
+        };
+
+        merged.entries.push(if keep { *ours } else { *new });
+        merged.last_owner = keep.then_some(ours.peer);
+        merged.changed |= !keep;
+        Ok(())
     }
 
     /// Reduces free counts that exceed the size of a range, because a new token has shortened it.
@@ -259,13 +288,13 @@ impl Ring {
             };
 
             if entry.peer == self.peer {
-                // A new version, so that other peers do not keep the old entry with its excessive
-                // free count.
+                // Publish the correction with a new version, so that other peers replace the entry
+                // with the excessive free count.
                 entry.change(entry.peer, distance);
             } else if policy != MergePolicy::WeaveNet {
                 // The owner has not received the new token yet, so its free count is too high.
-                // Weave Net refuses the whole ring until the owner corrects the count, which never
-                // happens if the owner in turn waits for a part of that ring.
+                // Correct it locally. Weave Net instead refuses the whole ring until the owner
+                // corrects it, which deadlocks if the owner is waiting for part of that ring.
                 entry.free = distance;
             }
         }

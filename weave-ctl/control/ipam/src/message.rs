@@ -34,15 +34,15 @@ pub struct IpamStateMessage {
 pub(crate) enum IpamUnicast {
     /// Request for free space in the range.
     SpaceRequest(Range),
-    /// Request for this number of free addresses in the range. To Weave Net it is a
-    /// [`Self::SpaceRequest`].
+    /// Request for this number of free addresses in the range. Weave Net ignores the number, and
+    /// reads the message as a [`Self::SpaceRequest`].
     BlockRequest(Range, u32),
     /// State of the sender.
     RingUpdate(IpamStateMessage),
     /// Refusal: the sender has no free space in the range.
     SpaceDenied(Range),
-    /// Signed delegation to the receiver. It is sent only in a cluster with host keys, as Weave Net
-    /// hangs at an unknown kind.
+    /// Signed delegation of addresses to the receiver. It is only sent in clusters with host keys,
+    /// because Weave Net hangs when it receives an unknown kind of message.
     Delegation(Vec<u8>),
 }
 
@@ -246,7 +246,8 @@ fn put_node<'o>(fields: StructEncoder<'o>, node: &NodeId) -> StructEncoder<'o> {
     fields.uint(node.name.as_u64()).uint(node.uid)
 }
 
-/// Writes a field with a proposal. Go sends structs even if they are zero.
+/// Writes a field with a proposal. A missing proposal is written as an empty struct, because Go
+/// encodes struct fields even if they are zero.
 fn put_proposal<'o>(fields: StructEncoder<'o>, proposal: Option<&Proposal>) -> StructEncoder<'o> {
     fields.child(Some(proposal), |fields, proposal| match proposal {
         Some(proposal) => fields
@@ -431,15 +432,44 @@ mod tests {
         Proposal { round: 1, proposer }
     }
 
-    /// Example states of control.md A.1.
-    fn states() -> Vec<(&'static str, IpamStateMessage)> {
-        let entry = |token, peer| AddressRingEntry {
+    fn entry(token: u32, peer: PeerName) -> AddressRingEntry {
+        AddressRingEntry {
             token,
             peer,
             version: 0,
             free: 524_288,
             lease_server: None,
-        };
+        }
+    }
+
+    /// Returns a vote with one voter, which has promised its own proposal and may have accepted a
+    /// `value`.
+    fn promised(uid: u64, value: Option<Vec<PeerName>>) -> Nodes {
+        let own = proposal(uid);
+        let accepted = value.map(|value| AcceptedValue {
+            proposal: own,
+            value,
+            origin: own,
+        });
+        let promise = Some(own);
+
+        Nodes::from([(own.proposer, VoterClaims { promise, accepted })])
+    }
+
+    fn with_paxos(paxos: Option<Nodes>) -> IpamStateMessage {
+        IpamStateMessage {
+            paxos,
+            ..named_one()
+        }
+    }
+
+    /// Returns the gob value of an encoded state as text.
+    fn gob_text(bytes: &[u8]) -> String {
+        format!("{:?}", Decoder::new(bytes).require("state").unwrap())
+    }
+
+    /// Returns the example states from the specification (control.md A.1).
+    fn states() -> Vec<(&'static str, IpamStateMessage)> {
         let other = peer(0x8a3e_3e3e_3e3e);
         let ring = Ring {
             range: Range {
@@ -450,36 +480,20 @@ mod tests {
             entries: vec![entry(0x0a20_0000, peer(1)), entry(0x0a28_0000, other)],
             seeds: vec![peer(1), other],
         };
-        let promised = |uid, value: Option<Vec<PeerName>>| {
-            let p = proposal(uid);
-            let accepted = value.map(|value| AcceptedValue {
-                proposal: p,
-                value,
-                origin: p,
-            });
-            let promise = Some(p);
-            Some(Nodes::from([(
-                p.proposer,
-                VoterClaims { promise, accepted },
-            )]))
-        };
-        let with_paxos = |paxos| IpamStateMessage {
-            paxos,
-            ..named_one()
-        };
         let with_ring = IpamStateMessage {
             ring: Some(ring),
             ..named_one()
         };
+
         vec![
             ("ipam-ring", with_ring),
             (
                 "ipam-proposed",
-                with_paxos(promised(0x1122_3344_5566_7788, None)),
+                with_paxos(Some(promised(0x1122_3344_5566_7788, None))),
             ),
             (
                 "ipam-accepted",
-                with_paxos(promised(5, Some(vec![peer(1)]))),
+                with_paxos(Some(promised(5, Some(vec![peer(1)])))),
             ),
             ("ipam-empty-paxos", with_paxos(Some(Nodes::new()))),
             ("ipam-observer", with_paxos(None)),
@@ -494,12 +508,11 @@ mod tests {
                 Ok(&state),
                 "{name}"
             );
+
             // The encoding contains the same values as Weave Net's, and omits the same ones.
             let ours = state.encode(1_600_000_000);
             let theirs = vector(name);
-            let value =
-                |bytes: &[u8]| format!("{:?}", Decoder::new(bytes).require("state").unwrap());
-            assert_eq!(value(&ours), value(&theirs), "{name}");
+            assert_eq!(gob_text(&ours), gob_text(&theirs), "{name}");
         }
     }
 
@@ -509,6 +522,7 @@ mod tests {
             start: 0x0a20_0000,
             end: 0x0a30_0000,
         };
+
         for (kind, message) in [
             (0, IpamUnicast::SpaceRequest(range)),
             (2, IpamUnicast::SpaceDenied(range)),
@@ -543,6 +557,7 @@ mod tests {
             decode_range(&backwards),
             Err(MessageError::OutOfRange("Start"))
         );
+
         let wide = encode(&RANGE, |out| {
             StructEncoder::new(out).uint(0).uint(1 << 32).end()
         });

@@ -76,14 +76,18 @@ pub(crate) fn quorum(peers: usize) -> usize {
 mod tests {
     use super::*;
 
+    fn ok(text: &str) -> InitMode {
+        InitMode::parse(text).unwrap()
+    }
+
     #[test]
     fn modes() {
-        let ok = |text| InitMode::parse(text).unwrap();
         assert_eq!(ok(""), InitMode::Consensus(None));
         assert_eq!(ok("consensus"), InitMode::Consensus(None));
         assert_eq!(ok("consensus=3"), InitMode::Consensus(Some(3)));
         assert_eq!(ok("seed="), InitMode::Consensus(None));
         assert_eq!(ok("observer"), InitMode::Observer);
+
         let peers = ["::1", "::2"].map(|t| t.parse().unwrap()).to_vec();
         assert_eq!(ok("seed=::1,::2"), InitMode::Seed(peers));
     }

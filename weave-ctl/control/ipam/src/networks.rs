@@ -11,8 +11,8 @@ use super::quota::covers;
 use super::ring::Ring;
 
 impl Allocator {
-    /// Starts the creation of the first ring, or the comparison of a saved one with the
-    /// neighbours'. Has to be repeated until [`Self::current_ring`] returns it.
+    /// Starts creating the first ring, or comparing a saved ring with the neighbours' rings. Call
+    /// this repeatedly until [`Self::current_ring`] returns a ring.
     pub fn prepare_ring(&mut self, out: &mut dyn ChannelContext) {
         if self.current_ring().is_none() && self.is_synchronised(out) {
             self.start_bootstrap(out);
@@ -27,8 +27,9 @@ impl Allocator {
         (self.has_ring() && self.gossip.initial_sync.is_done()).then_some(&self.ring)
     }
 
-    /// Returns the addresses that are recorded on this host, that a claim waits for, or that
-    /// another allocator has given to an interface. The last have the prefix length 32.
+    /// Returns all addresses that may be in use on this host: allocated ones, those of pending
+    /// claims, and those that another allocator has put on an interface. The subnet of the latter
+    /// is unknown, so they are returned as /32.
     pub fn addresses_in_use(&self) -> impl Iterator<Item = Cidr> {
         let claimed = self.pending.claims.iter().map(|claim| claim.cidr);
         let lost = self.orphans.lost.values().map(|lost| lost.cidr);
@@ -46,8 +47,8 @@ impl Allocator {
         recorded.chain(claimed).chain(lost).chain(foreign)
     }
 
-    /// Sets the named networks. Subnets that span the allocation range get no addresses in a half
-    /// that has networks.
+    /// Sets the named networks. If they occupy one half of the allocation range, requests for the
+    /// whole range are then served from the other half only.
     pub fn set_networks(&mut self, networks: Arc<Networks>) {
         if Arc::ptr_eq(&self.networks, &networks) {
             return;
@@ -65,9 +66,9 @@ impl Allocator {
         }
     }
 
-    /// Returns the addresses whose users this host takes from the ring, ascending: the allocation
-    /// range, and the external networks that it uses. What the ring says about the others matters
-    /// only to donors.
+    /// Returns, in ascending order, the subnets for which this host relies on the ring to tell who
+    /// uses an address: the allocation range, and the networks outside it that this host uses. The
+    /// rest of the ring only matters for donating space.
     #[must_use]
     pub fn managed(&self) -> Vec<Cidr> {
         let external = self.networks.external().map(|entry| entry.network.subnet);
@@ -97,8 +98,8 @@ impl Allocator {
                 .any(|entry| entry.network.subnet.includes(subnet))
     }
 
-    /// Returns whether any host has a use for a range. The ring of a cluster with host keys has
-    /// many more addresses.
+    /// Returns whether a range lies in the allocation range, the network pool or a named network.
+    /// With host keys, the ring also covers many addresses that no host has any use for.
     pub(super) fn is_in_demand(&self, range: Range) -> bool {
         let named = self.networks.disjoint().map(|entry| entry.network.subnet);
         let mut all = named

@@ -1,7 +1,7 @@
 //! Address operations: allocate, claim, free, and waiting for the first IPAM ring (control.md
 //! 1.10).
 //!
-//! Each request has a `RequestId` and is answered with a `IpamReply`. A request that needs a ring,
+//! Each request has a `RequestId` and is answered with an `IpamReply`. A request that needs a ring,
 //! free space or another peer's answer stays pending, and is retried on each tick and whenever the
 //! ring changes.
 
@@ -27,7 +27,8 @@ use crate::OwnerKind;
 /// Identifier of a request, chosen by the caller and returned with the reply.
 pub type RequestId = u64;
 
-/// Container ID of callers that have none; the record is stored under the text of the address.
+/// Container ID for callers that have none. Their addresses are recorded with the address itself as
+/// the owner's ID.
 pub const ANONYMOUS: &str = "_";
 /// Owner ID of the addresses assigned to the bridge itself.
 pub const EXPOSE: &str = "weave:expose";
@@ -92,17 +93,18 @@ pub enum IpamError {
         "only an admin can take over the addresses of another host: run this on one, see 'weave hosts'"
     )]
     NotAdmin,
-    /// Subnet of which this host has its share, and the nickname of the host.
+    /// This host has used up its quota in a subnet. Contains the subnet and the host's nickname.
     #[error(
         "this host has its share of {0}, which is half of the addresses: to lift the limit, run 'weave grant {1} --no-quota' on an admin"
     )]
     Quota(Cidr, String),
-    /// Address or subnet that a host with a scope has chosen, and the nickname of the host.
+    /// This host is limited to certain networks, and has asked for an address or subnet outside
+    /// them. Contains that address and the host's nickname.
     #[error(
         "this host has a scope, so it cannot choose {0} outside its own networks: omit the address, or run 'weave grant {1} --address {0}' on an admin"
     )]
     OutOfScope(Cidr, String),
-    /// Named network that is outside this host's scope, and the nickname of the host.
+    /// This host may not use a named network. Contains the network and the host's nickname.
     #[error(
         "the network {0} is outside this host's scope: run 'weave grant {1} --network {0}' on an admin"
     )]
@@ -119,7 +121,7 @@ pub enum IpamError {
     /// No ring can be adopted at the moment.
     #[error("weave is leaving the cluster, or busy with other adoptions")]
     CannotAdoptNow,
-    /// There is no ring to adopt, or none of this peer.
+    /// There is no conflicting ring to adopt, either at all or from the named peer.
     #[error("there is no conflict{with}; see 'weave status ipam'", with = .0.as_ref().map_or(String::new(), |peer| format!(" with {peer}")))]
     NoConflict(Option<String>),
     /// Several rings conflict with this peer's, and the request names none of them.
@@ -383,7 +385,8 @@ impl Allocator {
         hosts.contains(addr) && self.space.claim(addr).is_ok()
     }
 
-    /// Returns the error for a further address of a subnet, if no donor would give it to this host.
+    /// Returns an error if this host's scope or quota rules out more space in `wanted`, so that
+    /// asking a donor is pointless.
     fn limit_error(&self, wanted: Cidr) -> Option<IpamError> {
         let mut forbidden = self.networks_out_of_scope(self.config.name);
         if let Some(network) =
@@ -405,7 +408,7 @@ impl Allocator {
     }
 
     /// Assigns an address to [`ANONYMOUS`] if it is free in this peer's space, and its subnet has
-    /// plenty. Returns whether it did.
+    /// plenty of free addresses. Returns whether it did.
     ///
     /// # Errors
     /// [`IpamError::NotSaved`] in read-only mode.
@@ -426,8 +429,8 @@ impl Allocator {
         Ok(is_taken)
     }
 
-    /// Returns whether this peer would use at most half of its share of a subnet with one more
-    /// address. Addresses that no container needs therefore never fill a subnet.
+    /// Returns whether this peer would still use at most half of its share of a subnet with one
+    /// more address. This keeps addresses that no container needs from filling the subnet.
     fn has_plenty(&self, subnet: Range) -> bool {
         let parts = self.ring.ranges().filter(|(part, _)| part.overlaps(subnet));
         let owners: BTreeSet<_> = parts.map(|(_, entry)| entry.peer).collect();

@@ -1,6 +1,7 @@
-//! Recovery of orphaned addresses: in use on this host, although their range now belongs to another
-//! peer. They result from a takeover while this peer was unreachable, or from the adoption of
-//! another IPAM ring. Each address is claimed back from its new owner.
+//! Recovery of orphaned addresses. An address is orphaned if it is in use on this host although its
+//! range now belongs to another peer. That happens after a takeover while this peer was
+//! unreachable, or after adopting another IPAM ring. The allocator asks the new owner to return
+//! each address (`RecoveryRequest`), and records a final refusal as a `LostAddress`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -76,8 +77,8 @@ impl Allocator {
         orphans.map(|(id, cidr)| (id.clone(), cidr)).collect()
     }
 
-    /// Returns the addresses that a host with a key keeps asking for, although their new owners
-    /// have refused.
+    /// Returns the orphaned addresses that their new owners have refused to return, and that this
+    /// host keeps requesting. Always empty in a cluster without host keys.
     pub(super) fn refused_orphans(&self) -> Vec<LostAddress> {
         self.orphans()
             .into_iter()
@@ -99,14 +100,14 @@ impl Allocator {
         })
     }
 
-    /// Returns whether this host is ephemeral or on hold, and keeps the user of one of its
-    /// addresses disconnected.
+    /// Returns whether the container at `addr` must stay disconnected from the network, because the
+    /// allocator is paused, or because this host is ephemeral and the address is orphaned.
     pub(super) fn is_disconnected(&self, addr: Address) -> bool {
         self.is_paused() || (self.is_ephemeral() && self.is_orphan(addr))
     }
 
-    /// Returns the addresses that containers of this host have, but at which other hosts would
-    /// reach nothing or a stranger.
+    /// Returns the addresses of local containers that other hosts cannot use to reach them: packets
+    /// to these addresses would be dropped, or delivered to a different container.
     #[must_use]
     pub fn unusable_addresses(&self) -> BTreeSet<Address> {
         let lost = self.orphans.lost.keys().copied();
@@ -182,8 +183,8 @@ impl Allocator {
         let Some((id, cidr)) = self.owned.addresses().find(|(_, c)| c.addr == addr) else {
             return;
         };
-        // With host keys, other hosts drop the container's packets. They pass again if the address
-        // becomes free.
+        // With host keys, an address that is still attached stays on record. Other hosts drop its
+        // packets for now, and it works again once the new owner frees and returns it.
         if self.has_host_keys() && (id == EXPOSE || self.containers.attached.contains(&addr)) {
             return;
         }

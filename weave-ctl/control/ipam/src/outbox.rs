@@ -6,7 +6,7 @@ use super::allocator::Allocator;
 use super::operations::{IpamError, IpamReply, RequestId};
 use super::takeover_channel::TakeoverMessage;
 
-/// Output that may leave the process once the changes that caused it have been saved.
+/// Replies and messages that are buffered until the changes that caused them have been saved.
 #[derive(Debug, Default)]
 pub(super) struct AllocatorOutbox {
     replies: Vec<(RequestId, IpamReply)>,

@@ -12,11 +12,12 @@ use weave_types::owner::OwnerId;
 pub enum OwnerKind {
     /// A container, whose addresses are released when Docker reports its death.
     Container,
-    /// Anything to which Docker events do not apply.
+    /// Any other owner, such as `weave:expose`. Docker events never release its addresses.
     Other,
 }
 
-/// Addresses of one ID: a container, `weave:expose`, or the text of an address.
+/// Addresses assigned to one ID. The ID is a container ID, `weave:expose`, or an IP address as
+/// text.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnedRecord {
     pub id: OwnerId,
@@ -175,11 +176,14 @@ mod tests {
         owned.add("a", OwnerKind::Container, cidr(2));
         owned.add("b", OwnerKind::Container, cidr(3));
         owned.add("c", OwnerKind::Container, cidr(3));
+
         assert_eq!(owned.owner(3), Some("b"));
         assert!(owned.is_container("b") && !owned.is_container("c"));
+
         let changes = owned.take_changes();
         let records: BTreeMap<u64, OwnedRecord> =
             changes.into_iter().map(|(n, r)| (n, r.unwrap())).collect();
+
         assert_eq!(records[&0].cidrs, [cidr(1), cidr(3)]);
         assert_eq!(records[&1].id, "a");
         assert!(owned.take_changes().is_empty());
@@ -189,10 +193,12 @@ mod tests {
         assert!(!owned.remove("a", 1));
         assert!(owned.remove("b", 1));
         assert_eq!(owned.take_changes()[&0].as_ref().unwrap().cidrs, [cidr(3)]);
+
         assert_eq!(owned.owner(1), None);
         assert_eq!(owned.remove_all("b"), [cidr(3)]);
         assert_eq!(owned.take_changes(), BTreeMap::from([(0, None)]));
         assert_eq!(owned.remove_all("b"), []);
+
         owned.add("b", OwnerKind::Other, cidr(9));
         let ids: Vec<&str> = owned.records().map(|r| r.id.as_str()).collect();
         assert_eq!(ids, ["a", "b"], "the newer record comes last");

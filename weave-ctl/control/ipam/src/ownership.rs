@@ -4,7 +4,8 @@
 //!
 //! Only an unreachable peer can lose ranges to a takeover. A peer that has been in contact with all
 //! other owners therefore rejects a change of ownership by publishing a newer entry, so that wrong
-//! information from one peer does not persist. With host keys, signatures do that (`signed.rs`).
+//! information from one peer does not persist. In a cluster with host keys, signatures protect
+//! ownership instead (`signed.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,13 +22,14 @@ use super::merge::MergePolicy;
 use super::ring::{AddressRingEntry, Ring, RingError};
 use super::space::merge_adjacent;
 
-/// Time after the return of another owner in which that owner may still report a takeover.
+/// How long takeovers are accepted after an unreachable owner has returned. That owner may have
+/// taken over this peer's ranges while the two were out of contact.
 const ACCEPT_AFTER_RETURN: Duration = Duration::from_secs(40);
 /// Time in which takeovers are accepted after the start of this process, or after `rmpeer` has
 /// announced one. Shorter than [`ACCEPT_AFTER_RETURN`], because the new ring arrives at once in
 /// both cases.
 const ACCEPT_AFTER_START: Duration = Duration::from_secs(10);
-/// Time after the gain of a range in which its former owner can still claim the range.
+/// How long after this peer gains a range the former owner can still claim it back.
 const RECENT_GAIN_PERIOD: Duration = Duration::from_secs(120);
 /// Minimum time between two log lines.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -39,7 +41,7 @@ const CORRECTION_RATE: RefillRate = RefillRate {
     every: Duration::from_secs(20),
 };
 
-/// Evidence of whether a takeover of this peer's ranges can have gone unnoticed.
+/// State used to decide whether another peer could have taken over this peer's ranges unnoticed.
 #[derive(Debug, Default)]
 pub(super) struct TakeoverEvidence {
     /// Whether the ring was loaded from disk, and other peers may have changed it since.
@@ -48,7 +50,7 @@ pub(super) struct TakeoverEvidence {
     takeover_possible_until: Option<Now>,
     /// Owners that became unreachable and have not returned.
     pub(crate) unreachable: BTreeSet<PeerName>,
-    /// Present owners that are unreachable, with the start of their absence.
+    /// Peers that own ranges in the current ring but are unreachable, with the time since when.
     absent: BTreeMap<PeerName, Now>,
     /// Ranges gained recently from other peers.
     recent: Vec<Range>,
@@ -83,7 +85,8 @@ impl TakeoverEvidence {
         self.recent.extend(ranges);
         if self.recent.len() > before {
             self.recent_until = now + RECENT_GAIN_PERIOD;
-            // While hosts come and go, the period never ends.
+            // If hosts keep joining and leaving, the period is extended forever and the list is
+            // never cleared. Merge adjacent ranges to keep it short.
             self.recent = merge_adjacent(&self.recent);
         }
     }
@@ -110,6 +113,11 @@ impl Allocator {
         }
     }
 
+    /// Returns whether any address in `range` is not free on this host.
+    fn is_partly_used(&self, range: Range) -> bool {
+        self.space.count_free(range) != range.size()
+    }
+
     /// Returns the ranges that this peer owns in `ring` but not in its current ring.
     fn gained_ranges(&self, ring: &Ring) -> Vec<Range> {
         let us = self.config.name;
@@ -128,10 +136,13 @@ impl Allocator {
         out: &dyn ChannelContext,
         theirs: &Ring,
     ) -> Result<MergedRing, RingError> {
-        let in_use = |range: Range| self.space.count_free(range) != range.size();
         let us = self.config.name;
         let mut ring = self.ring.clone();
-        let changed = ring.merge_with_policy(theirs, in_use, self.merge_policy(out))?;
+        let changed = ring.merge_with_policy(
+            theirs,
+            |range| self.is_partly_used(range),
+            self.merge_policy(out),
+        )?;
 
         let given = theirs.entries.iter().filter(|e| changed && e.peer != us);
         let corrected: Vec<&AddressRingEntry> = given

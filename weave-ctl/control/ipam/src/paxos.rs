@@ -44,9 +44,9 @@ pub(crate) struct Proposal {
 pub(crate) struct AcceptedValue {
     /// Proposal in which the value was accepted.
     pub(crate) proposal: Proposal,
-    /// Peers among which the allocation range is to be divided.
+    /// Peers among which the allocation range will be divided.
     pub(crate) value: Vec<PeerName>,
-    /// Proposal that first contained the value. Equal origin means equal value.
+    /// Proposal that first contained the value. Two values with the same origin are always equal.
     pub(crate) origin: Proposal,
 }
 
@@ -71,7 +71,7 @@ pub struct Voter {
     pub claims: VoterClaims,
 }
 
-/// View of the vote by one voter.
+/// One voter's view of the vote, including the last known claims of all other voters.
 #[derive(Debug, Clone)]
 pub(crate) struct Paxos {
     us: NodeId,
@@ -130,7 +130,7 @@ impl Paxos {
         self.quorum.max(self.needed.len())
     }
 
-    /// Returns the peers that have voted, or whose earlier processes have.
+    /// Returns the names of all peers that have voted, including votes from before a restart.
     #[must_use]
     pub(crate) fn voters(&self) -> BTreeSet<PeerName> {
         self.nodes.keys().map(|node| node.name).collect()
@@ -161,7 +161,8 @@ impl Paxos {
         self.present = present;
     }
 
-    /// Forgets all claims with a round after `last`, which no honest peer can have reached.
+    /// Forgets all claims with a round number above `last`, the highest round that an honest peer
+    /// can have reached.
     pub(crate) fn drop_claims_after(&mut self, last: u64) {
         self.nodes.retain(|_, claims| claims.is_within(last));
     }
@@ -348,8 +349,10 @@ mod tests {
     fn alone() {
         let mut paxos = voter(1, 1);
         assert_eq!(paxos.consensus(), None);
+
         paxos.propose();
         assert_eq!(paxos.consensus(), Some(names(&[1])));
+
         let claims = &paxos.nodes()[&node(1)];
         assert_eq!(claims.promise.map(|p| p.round), Some(1));
         assert_eq!(
@@ -363,11 +366,14 @@ mod tests {
         let mut a = voter(1, 2);
         let mut b = voter(2, 0);
         a.propose();
+
         assert!(b.update(a.nodes().clone()) && b.update_own_claims());
         assert!(a.update(b.nodes().clone()) && a.update_own_claims());
         assert_eq!(a.consensus(), None);
+
         assert!(b.update(a.nodes().clone()) && b.update_own_claims());
         assert_eq!(b.consensus(), None, "b does not know the quorum");
+
         assert!(a.update(b.nodes().clone()));
         assert!(!a.update_own_claims());
         assert_eq!(a.consensus(), Some(names(&[1, 2])));
@@ -393,6 +399,7 @@ mod tests {
                 origin,
             }),
         };
+
         let first = proposal(p1, 1);
         let mut c = voter(3, 2);
         c.update(Nodes::from([
@@ -406,7 +413,9 @@ mod tests {
                 claims(proposal(p3, 3), proposal(p3, 3), first, &[1, 2]),
             ),
         ]));
-        // 1 and 2 may have accepted the value of 2 in round 4 by now.
+
+        // No value counts as chosen: voters 1 and 2 could meanwhile have accepted voter 2's value
+        // in round 4.
         assert_eq!(c.consensus(), None);
     }
 
@@ -428,9 +437,11 @@ mod tests {
                 (node(9), claims),
             ])
         };
+
         let mut a = voter(1, 2);
         let mut b = voter(2, 2);
-        // State saved by a version that accepted such a claim.
+
+        // Simulate state saved by an older version, which did not reject such claims.
         a.update(lies(u64::MAX));
         let second = 1 << 20;
         for (time, round) in [(100 * second, u64::MAX), (101 * second, 101 * second)] {
@@ -439,10 +450,13 @@ mod tests {
                 voter.update_own_claims();
             }
         }
+
         let time = 102 * second;
         a.drop_claims_after(time);
         a.set_reachable_peers([1, 2].map(|n| node(n).name).into());
-        // Repeated on every tick until a ring exists; the first proposal may be outdated.
+
+        // Propose twice, as the allocator does on every tick until a ring exists. The first
+        // proposal may be outdated.
         for _ in 0..2 {
             a.propose();
             for _ in 0..3 {
@@ -452,6 +466,7 @@ mod tests {
                 a.update_own_claims();
             }
         }
+
         assert_eq!(a.consensus(), Some(names(&[1, 2])));
         assert_eq!(b.consensus(), a.consensus());
     }
@@ -462,6 +477,7 @@ mod tests {
         let many = (1..=2 * MAX_NODES as u64).map(|n| (node(n), VoterClaims::default()));
         paxos.update(many.collect());
         assert_eq!(paxos.nodes().len(), MAX_NODES);
+
         let proposal = Proposal {
             round: u64::MAX,
             proposer: node(2),
@@ -474,6 +490,7 @@ mod tests {
                 accepted: None,
             },
         )]));
+
         paxos.propose();
         paxos.update_own_claims();
     }
@@ -489,6 +506,7 @@ mod tests {
             let mut voters: Vec<Paxos> = (1..=count).map(|n| voter(n, quorum)).collect();
             let mut in_flight: Vec<(usize, Nodes)> = Vec::new();
             let mut chosen: Option<Vec<PeerName>> = None;
+
             for step in 0..600 {
                 let reliable = step >= 500;
                 let at = rng.random_range(0..voters.len());
@@ -520,11 +538,12 @@ mod tests {
                         if !reliable && rng.random_bool(0.3) {
                             continue;
                         }
-                        voters[to].update(nodes) && voters[to].update_own_claims() && {
+                        let is_changed = voters[to].update(nodes) && voters[to].update_own_claims();
+                        if is_changed {
                             let nodes = voters[to].nodes().clone();
                             in_flight.extend((0..voters.len()).map(|v| (v, nodes.clone())));
-                            false
                         }
+                        false
                     }
                     _ => false,
                 };
@@ -532,6 +551,7 @@ mod tests {
                     let nodes = voters[at].nodes().clone();
                     in_flight.extend((0..voters.len()).map(|v| (v, nodes.clone())));
                 }
+
                 for voter in &voters {
                     if let Some(value) = voter.consensus() {
                         let first = chosen.get_or_insert_with(|| value.clone());
@@ -539,7 +559,8 @@ mod tests {
                     }
                 }
             }
-            // Finally without loss: one voter proposes, and all exchange messages.
+
+            // Finish with a lossless round: one voter proposes, and all voters exchange messages.
             voters[0].propose();
             for _ in 0..6 {
                 let all: Vec<Nodes> = voters.iter().map(|v| v.nodes().clone()).collect();
@@ -550,6 +571,7 @@ mod tests {
                     voter.update_own_claims();
                 }
             }
+
             let values: Vec<_> = voters.iter().map(Paxos::consensus).collect();
             assert!(
                 values.iter().all(|v| v.is_some() && *v == values[0]),

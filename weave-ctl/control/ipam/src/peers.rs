@@ -13,8 +13,7 @@ use super::message::{MAX_NICKNAME, MAX_NICKNAMES};
 pub(super) struct PeerDetails {
     /// Nicknames, including that of this peer.
     pub(crate) nicknames: BTreeMap<PeerName, String>,
-    /// Each neighbour's clock minus this host's, in seconds. The limit for nicknames also bounds
-    /// this table.
+    /// Each neighbour's clock minus this host's, in seconds. Has at most `MAX_NICKNAMES` entries.
     pub(crate) clock_offsets: BTreeMap<PeerName, i64>,
 }
 
@@ -52,8 +51,8 @@ impl Allocator {
         self.learn_nicknames(named);
     }
 
-    /// Records a neighbour's clock (`theirs`) at the time `ours` of this host, both in Unix
-    /// seconds.
+    /// Records the offset between a neighbour's clock (`theirs`) and this host's clock (`ours`),
+    /// both in Unix seconds.
     pub(super) fn record_clock(&mut self, neighbour: PeerName, theirs: i64, ours: i64) {
         let offsets = &mut self.peers.clock_offsets;
         if offsets.len() < MAX_NICKNAMES || offsets.contains_key(&neighbour) {
@@ -61,7 +60,7 @@ impl Allocator {
         }
     }
 
-    /// Stores a nickname from the topology, where an empty one means "not known yet".
+    /// Stores a nickname from the topology. An empty nickname means "not known yet" and is ignored.
     pub(super) fn learn_nickname(&mut self, peer: PeerName, nickname: &str) {
         if !nickname.is_empty() {
             self.learn_nicknames(BTreeMap::from([(peer, nickname.to_owned())]));

@@ -49,7 +49,7 @@ pub struct IpamChanges {
     /// Whether all data saved before is obsolete, because it belongs to another peer or allocation
     /// range.
     pub replaces_all: bool,
-    /// New head, if changed.
+    /// New peer name, allocation range and seeds, if any of them changed.
     pub head: Option<PersistedHead>,
     /// Ring entries by token; `None` for removed ones.
     pub entries: BTreeMap<Address, Option<AddressRingEntry>>,
@@ -75,8 +75,8 @@ pub(super) struct LastSavedState {
 }
 
 impl PersistedIpam {
-    /// Returns the state of the same host under a new peer name: keeps the address records; the
-    /// ring comes from other peers.
+    /// Converts the state for a host whose peer name has changed. The address records are kept. The
+    /// ring is emptied, and is learned again from other peers.
     #[must_use]
     pub fn renamed(self, peer: PeerName) -> Self {
         Self {
@@ -88,7 +88,8 @@ impl PersistedIpam {
         }
     }
 
-    /// Returns a state that consists of a head only.
+    /// Returns a state with the given name, range and seeds, but no ring entries or address
+    /// records.
     #[must_use]
     pub fn new(head: PersistedHead) -> Self {
         let PersistedHead { peer, range, seeds } = head;
@@ -190,8 +191,8 @@ impl LastSavedState {
     ) -> Option<IpamChanges> {
         let entries = difference(&self.entries, &ring.entries);
         let voter_changed = voter != self.voter;
-        // Of the head, only changed seeds cause a save: name and range have no meaning without ring
-        // entries.
+        // A changed name or range alone does not trigger a save, because neither means anything
+        // without ring entries. Changed seeds do.
         let seeds_changed = self.head.as_ref().is_some_and(|h| h.seeds != ring.seeds);
         let has_records = !entries.is_empty() || !owned.is_empty() || !delegations.is_empty();
         if !(self.replaces_all || seeds_changed || voter_changed || has_records) {
@@ -270,6 +271,7 @@ mod tests {
         let entries = proptest::collection::btree_map(0..20u32, (1..4u64, 0..3u32), 0..12);
         let owned = proptest::collection::btree_map(0..20u64, 0..3u32, 0..12);
         let seeds = proptest::collection::vec(1..4u64, 0..2);
+
         (entries, owned, seeds, proptest::option::of(0..2u64)).prop_map(
             |(entries, owned, seeds, uid)| {
                 let range = Range { start: 0, end: 64 };
@@ -279,6 +281,7 @@ mod tests {
                     range,
                     seeds,
                 });
+
                 state.ring.entries = entries
                     .into_iter()
                     .map(|(token, (peer, version))| AddressRingEntry {
@@ -289,6 +292,7 @@ mod tests {
                         lease_server: None,
                     })
                     .collect();
+
                 let record = |n: u64, addr| OwnedRecord {
                     id: n.to_string().into(),
                     is_container: false,
@@ -301,10 +305,12 @@ mod tests {
                     .into_iter()
                     .map(|(n, addr)| (n, record(n, addr)))
                     .collect();
+
                 state.voter = uid.map(|uid| Voter {
                     uid,
                     claims: Default::default(),
                 });
+
                 state
             },
         )
@@ -323,11 +329,13 @@ mod tests {
             let mut disk = None;
             IpamChanges::all(states[0].clone()).apply(&mut disk);
             prop_assert_eq!(disk.as_ref(), Some(&states[0]));
+
             let mut saved = LastSavedState::from_persisted(&states[0]);
             for pair in states.windows(2) {
                 let (old, new) = (&pair[0], &pair[1]);
                 let changes = saved.advance(new.peer, &new.ring, (owners(old, new), BTreeMap::new()), new.voter.clone());
                 prop_assert_eq!(changes.is_none(), old == new);
+
                 if let Some(changes) = changes {
                     for entry in changes.entries.values().flatten() {
                         prop_assert!(!old.ring.entries.contains(entry));
@@ -335,6 +343,7 @@ mod tests {
                     changes.apply(&mut disk);
                 }
                 prop_assert_eq!(disk.as_ref(), Some(new));
+
                 let again = saved.advance(new.peer, &new.ring, Default::default(), new.voter.clone());
                 prop_assert_eq!(again, None);
             }

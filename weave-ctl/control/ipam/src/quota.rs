@@ -1,5 +1,6 @@
-//! Limits of the address space that a member gets in a cluster with host keys (control.md 1.21).
-//! The donor checks them, as it cannot know whether the member needs the addresses.
+//! Quotas on the address space that one member may own in a cluster with host keys (control.md
+//! 1.21). The peer that gives space away enforces them, because it cannot tell whether the
+//! requesting member really needs the addresses.
 
 use weave_mesh::channel::ChannelContext;
 use weave_types::address::{Cidr, Range, ipv4};
@@ -9,9 +10,10 @@ use weave_types::network::{Network, NetworkEntry};
 use super::allocator::Allocator;
 use super::space::{single, span};
 
-/// Longest prefix of a named network with a quota even if only one host uses it.
+/// A named network with this prefix length or a shorter one has a quota even if only one host uses
+/// it.
 const MAX_PREFIX_LEN: u8 = 24;
-/// Number of ring entries from which a member gets no further one.
+/// Maximum number of ring entries per member. A member at this limit gets no more blocks.
 const MAX_ENTRIES: usize = 8192;
 
 /// Returns whether one range includes all of another.
@@ -26,8 +28,8 @@ fn has_quota(entry: &NetworkEntry, host: PeerName) -> bool {
         || entry.users.iter().any(|user| user.peer != host)
 }
 
-/// Returns whether the `owned` ranges and a further block are more than a member may have in a
-/// subnet.
+/// Returns whether adding `block` to a member's `owned` ranges would give it more than half of
+/// `subnet`, or too many ring entries.
 fn exceeds_quota(owned: &[Range], block: Range, subnet: Cidr) -> bool {
     let all = subnet.range();
     let total: u64 = owned
@@ -42,8 +44,9 @@ fn exceeds_quota(owned: &[Range], block: Range, subnet: Cidr) -> bool {
 }
 
 impl Allocator {
-    /// Returns the subnets of which a member owns at most half: the range, the default subnet, the
-    /// pool and the named networks.
+    /// Returns the subnets in which `host` may own at most half of the addresses: the named
+    /// networks that have a quota, the default subnet, the pool for named networks, and the
+    /// allocation range.
     fn subnets_with_quota(&self, host: PeerName) -> impl Iterator<Item = Cidr> {
         let default = self.source_of(self.config.default_subnet);
         let pool = self.networks.pool();
@@ -58,7 +61,7 @@ impl Allocator {
             .chain([self.config.allocation_range])
     }
 
-    /// Returns the subnet of which a host would own more than half with a further block.
+    /// Returns the first subnet in which `host` would exceed its quota if it received `block`.
     pub(super) fn exceeded_quota(&self, host: PeerName, block: Range) -> Option<Cidr> {
         self.members()?.get(host).filter(|host| host.has_quota())?;
         let owned = self.ring.owned_ranges(host);
@@ -80,9 +83,9 @@ impl Allocator {
         })
     }
 
-    /// Returns whether a host may ask for space in a range. One with a scope chooses its addresses
-    /// only in its own networks: elsewhere it could pick the address that a name or an export of
-    /// another project leads to.
+    /// Returns whether `host` may request space in `range`. A host that is restricted to certain
+    /// networks (a scope) may pick specific addresses only inside them. Elsewhere it could pick the
+    /// address that another project's DNS name or exported port points to.
     pub(super) fn may_choose(&self, host: PeerName, range: Range) -> bool {
         let Some(host) = self
             .members()
@@ -100,7 +103,8 @@ impl Allocator {
         let granted: Vec<_> = host.grants.addresses.iter().copied().collect();
         let mut chosen = own.map(|entry| entry.network.subnet).chain(ipv4(&granted));
 
-        // A large block in the pool is a slot for one of the host's future networks.
+        // Requests for a large block of the pool are allowed, because the host needs such a block
+        // to create a network.
         covers(range, default.range())
             || chosen.any(|subnet| covers(subnet.range(), range))
             || self
@@ -109,9 +113,10 @@ impl Allocator {
                 .is_some_and(|pool| range.size() >= 256 && covers(pool.range(), range))
     }
 
-    /// Returns whether this host would be left without a reserve, now that it has taken a block out
-    /// of its space. That matters while no admin can refill it: one member could otherwise keep the
-    /// containers of all others from starting.
+    /// Returns whether this host has too few free addresses left after taking `block` out of its
+    /// space. Applies only while no admin host is reachable to give it more. Without this reserve,
+    /// one member could take all free addresses and stop containers from starting on the other
+    /// hosts.
     pub(super) fn needs_reserve(&self, out: &dyn ChannelContext, block: Range) -> bool {
         if !self.has_host_keys()
             || self.is_admin(self.config.name)
@@ -129,7 +134,7 @@ impl Allocator {
         })
     }
 
-    /// Returns the named networks that are outside a member's scope.
+    /// Returns the named networks that the member `host` is not allowed to use.
     pub(super) fn networks_out_of_scope(&self, host: PeerName) -> impl Iterator<Item = &Network> {
         let member = self.members().and_then(|members| members.get(host));
         let networks = self.networks.disjoint().map(|entry| &entry.network);
@@ -138,8 +143,8 @@ impl Allocator {
         })
     }
 
-    /// Returns whether a host may get a block: within its quota, and in no network outside its
-    /// scope.
+    /// Returns whether `host` may receive `block`. The host must be a member, stay within its
+    /// quota, and be allowed to use every network that the block overlaps.
     pub(super) fn may_receive(&self, host: PeerName, block: Range) -> bool {
         let Some(members) = self.members() else {
             return true;

@@ -1,5 +1,5 @@
-//! Read-only mode, for times in which nothing can be saved: the allocator answers lookups and
-//! merges other peers' IPAM rings, but changes nothing itself.
+//! Read-only mode, used while the data directory cannot be written. The allocator answers lookups
+//! and merges other peers' IPAM rings, but makes no changes of its own.
 //!
 //! Unsaved changes are undone, as after a crash; no other peer has seen them. Information from
 //! other peers is still merged and forwarded, because those peers can send it again.
@@ -114,6 +114,7 @@ mod tests {
             net.allocate(0, id, ALL).unwrap();
         }
         disk.save(&mut net);
+
         let ring = net.allocators[0].ring().clone();
         // Unsaved changes, not yet reported to any client.
         net.allocators[0].free_all("a").unwrap();
@@ -135,11 +136,13 @@ mod tests {
             some("done"),
             "the ID already owns the address"
         );
+
         assert_eq!(net.allocate(0, "late", ALL), refused);
         assert_eq!(net.claim(0, "late", "10.2.0.9/24"), refused);
         assert_eq!(net.claim(0, "late", "192.168.0.1/24"), refused);
         assert!(net.allocators[0].free("a", ip("10.2.0.1")).is_err());
         assert!(net.allocators[0].free_all("a").is_err());
+
         // The other peer requests an address of this peer's space and gets neither the address nor
         // a refusal.
         assert_eq!(net.claim(1, "x", "10.2.0.7/24"), None);
@@ -150,6 +153,7 @@ mod tests {
         net.at(0, |a, out| a.tick(out));
         net.at(1, |a, out| a.tick(out));
         assert_eq!(net.answer(1), some("done"));
+
         disk.save(&mut net);
         let owners = disk.0.as_ref().unwrap().owned.values();
         let owners: Vec<&str> = owners.map(|record| record.id.as_str()).collect();
@@ -167,16 +171,19 @@ mod tests {
         let modes = [InitMode::default(), creator, InitMode::Observer];
         let mut net = AllocatorNetwork::new(ALL, 1, &modes);
         let disk = Disk(None);
+
         // An unsaved vote is undone, and no other peer has seen it.
         net.cut_off(0);
         assert_eq!(net.allocate(0, "a", ALL), None);
         disk.fails(&mut net);
+
         assert_eq!(
             net.allocate(0, "a", ALL),
             some(
                 "the change cannot be saved, because writing to the data directory fails; see 'weave doctor'"
             )
         );
+
         net.cut_off.clear();
         net.at(0, |a, out| a.tick(out));
         assert!(!net.allocators[0].has_ring() && net.allocators[0].take_changes().is_none());
@@ -188,6 +195,7 @@ mod tests {
             net.allocators[0].ring().entries,
             net.allocators[1].ring().entries
         );
+
         let state = net.encode_state(0);
         net.at(2, |a, out| a.on_gossip(out, &state).map(drop))
             .unwrap();

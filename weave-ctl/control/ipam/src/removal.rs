@@ -28,8 +28,8 @@ use super::takeover_channel::TakeoverMessage;
 const OBJECTION_TIME: Duration = Duration::from_secs(1);
 /// Time for which another peer's announcement is valid.
 const ANNOUNCEMENT_VALIDITY: Duration = Duration::from_secs(5);
-/// Time after a takeover in which this peer objects to another one: by then all peers have the new
-/// ring.
+/// How long after completing a takeover this peer objects to a second takeover of the same peer.
+/// After that time, all peers have the new ring.
 const RECENT_TAKEOVER_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of announcements and takeovers remembered.
 const MAX_REMEMBERED: usize = 64;
@@ -82,7 +82,8 @@ impl PeerRemovals {
             .collect()
     }
 
-    /// Records the takeover from `peer`, to object to another one.
+    /// Records that this peer has taken over the ranges of `peer`, so that it can object if another
+    /// peer announces the same takeover.
     pub(crate) fn record_completed(&mut self, now: Now, peer: PeerName) {
         self.forget_old(now);
         if self.completed.len() < MAX_REMEMBERED {

@@ -19,8 +19,8 @@ use super::space::span;
 /// Maximum number of entries, so that a ring fits into one mesh message and one gob value.
 pub(crate) const MAX_ENTRIES: usize = 1 << 17;
 
-/// Amount by which a takeover raises the versions of entries, to outrank the single steps of
-/// concurrent changes.
+/// Amount by which a takeover raises the versions of ring entries. Ordinary changes add 1, so the
+/// takeover wins over any that the former owner made at the same time.
 pub(crate) const TAKEOVER_VERSION_STEP: u32 = 100;
 
 /// Assignment of the addresses from `token` up to the next entry's token to `peer`.
@@ -34,7 +34,8 @@ pub struct AddressRingEntry {
     pub version: u32,
     /// Number of free addresses, as reported by the owner.
     pub free: u32,
-    /// Admin that takes the addresses over when the lease of their ephemeral owner has ended.
+    /// Lease server of an ephemeral owner: the admin that takes the addresses over when the lease
+    /// ends.
     #[serde(rename = "lessor", default, skip_serializing_if = "Option::is_none")]
     pub lease_server: Option<PeerName>,
 }
@@ -44,7 +45,7 @@ pub struct AddressRingEntry {
 pub struct Ring {
     /// Allocation range; with host keys, all unicast addresses.
     pub range: Range,
-    /// Peer that holds this copy.
+    /// Peer to which this copy belongs.
     pub peer: PeerName,
     /// Entries sorted by token; the last range wraps around to the first token.
     pub entries: Vec<AddressRingEntry>,
@@ -219,7 +220,7 @@ impl Ring {
         parts.zip(first.into_iter().chain(inner))
     }
 
-    /// Returns the ring of a part of the addresses, at whose start an entry begins.
+    /// Returns the part of the ring that lies inside `range`. An entry must begin at `range.start`.
     pub(super) fn cut_to(&self, range: Range) -> Cow<'_, Self> {
         if self.range == range {
             return Cow::Borrowed(self);
@@ -235,7 +236,8 @@ impl Ring {
         })
     }
 
-    /// Returns each entry with its addresses, without those that wrap around.
+    /// Returns each entry once, with the range that starts at its token. If the last entry wraps
+    /// around, its part at the start of the ring is left out.
     pub(super) fn spans(&self) -> impl Iterator<Item = (Range, &AddressRingEntry)> {
         self.ranges()
             .filter(|(range, entry)| range.start == entry.token)
@@ -438,7 +440,7 @@ impl Ring {
 }
 
 impl AddressRingEntry {
-    /// Returns an entry as Weave Net has them, without a lease server.
+    /// Returns an entry without a lease server, like the entries that Weave Net sends.
     #[must_use]
     pub fn new(token: Address, peer: PeerName, version: u32, free: u32) -> Self {
         Self {

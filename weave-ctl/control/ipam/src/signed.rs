@@ -1,14 +1,14 @@
-//! The ring of a cluster with host keys (control.md 1.20). It is not gossiped: each host derives it
-//! from signed delegations, so that space changes hands only with the signature of its owner or of
-//! an admin.
+//! The IPAM ring of a cluster with host keys (control.md 1.20). This ring is not gossiped. Each
+//! host derives it from *delegations*: signed records that assign address ranges to a host. Address
+//! space therefore changes hands only with the signature of its owner or of an admin.
 //!
 //! # Invariants
-//! - Where the delegations name an owner, the ring has that owner. Elsewhere it stays as it was,
-//!   until an admin signs that.
-//! - The ring covers the allocation range until all other unicast addresses have an owner too. No
-//!   entry crosses the ends of the allocation range.
-//! - An admin confirms what members have signed, which ends their chains and settles delegations
-//!   that contradict each other.
+//! - Where a delegation names an owner, the ring has that owner. Other ranges keep their previous
+//!   owner, and an admin later signs a delegation for them.
+//! - The ring covers only the allocation range until all other unicast addresses have an owner too.
+//!   No entry crosses the ends of the allocation range.
+//! - An admin re-signs (*confirms*) the delegations that members have signed. This makes the
+//!   earlier delegations in the chain unnecessary, and settles those that contradict each other.
 
 use std::sync::Arc;
 
@@ -28,8 +28,8 @@ use super::quota::covers;
 use super::ring::{AddressRingEntry, Ring, RingError, TAKEOVER_VERSION_STEP};
 use super::space::span;
 
-/// Number of an admin's delegations from which it replaces them by one. A revocation of the admin
-/// has to list them all.
+/// Once an admin has signed this many delegations, it replaces them with a single one. This keeps a
+/// revocation of the admin small, because the revocation has to list them all.
 const MAX_DELEGATIONS: usize = 64;
 
 impl Allocator {
@@ -39,12 +39,13 @@ impl Allocator {
         &self.delegations
     }
 
-    /// Returns the same, for the mesh. [`Self::follow_delegations`] must follow when it has news.
+    /// Returns the gossip channel of the delegations, so that the mesh can deliver messages to it.
+    /// Call [`Self::follow_delegations`] afterwards to apply what has arrived.
     pub fn delegations_mut(&mut self) -> &mut Delegations {
         &mut self.delegations
     }
 
-    /// Returns the members, if only host keys count.
+    /// Returns the cluster's members; `None` unless the cluster authenticates hosts by key only.
     pub(super) fn members(&self) -> Option<&Members> {
         self.delegations.members().map(|members| &**members)
     }
@@ -57,14 +58,15 @@ impl Allocator {
         self.members().is_some_and(|members| members.is_admin(peer))
     }
 
-    /// Returns whether this host may take over the addresses of another.
+    /// Returns whether this host may take over another host's addresses. With host keys, only
+    /// admins may.
     #[must_use]
     pub fn may_take_over(&self) -> bool {
         !self.has_host_keys() || self.is_admin(self.config.name)
     }
 
-    /// Sets the members of a cluster in which only host keys count. Returns whether neighbours may
-    /// have delegations that this host lacks now.
+    /// Sets the members of a cluster that authenticates hosts by key only. Returns whether this
+    /// host may now be missing delegations that its neighbours have.
     pub fn set_members(&mut self, out: &mut dyn ChannelContext, members: Arc<Members>) -> bool {
         let is_incomplete = self.use_delegations(members);
         self.follow_delegations(out);
@@ -79,7 +81,8 @@ impl Allocator {
         self.delegations.set_members(members)
     }
 
-    /// Applies what has arrived on the channel of the delegations.
+    /// Applies newly received delegations to the ring, and records which neighbours are in sync or
+    /// use a different allocation range.
     pub fn follow_delegations(&mut self, out: &mut dyn ChannelContext) {
         let Some(news) = self.delegations.take_news() else {
             return;
@@ -164,7 +167,8 @@ impl Allocator {
         let mut all: Vec<_> = signed.chain(self.unsigned()).collect();
         all.sort_by_key(|assignment| assignment.range);
 
-        // A member's entries stay apart, as it returns them one by one.
+        // Merge adjacent entries of the same admin. Keep a member's entries separate, because the
+        // member returns its blocks one by one.
         all.dedup_by(|next, last| {
             let is_same_section = ![inside.start, inside.end].contains(&next.range.start);
             let is_joined =
@@ -193,7 +197,8 @@ impl Allocator {
         self.ring.entries = entries;
         self.ring.seeds.clear();
 
-        // Saved addresses of external networks are not free.
+        // If the ring now covers more addresses, rebuild the address space, so that saved addresses
+        // outside the allocation range are marked as used.
         if std::mem::replace(&mut self.ring.range, extent) != extent && !self.lifecycle.departed {
             self.rebuild();
         }
@@ -222,8 +227,8 @@ impl Allocator {
         }
     }
 
-    /// Signs ranges of `from` over to `to`, and sends that host the delegation. Returns whether it
-    /// counts.
+    /// Signs a delegation of `ranges` from `from` to `to`, and sends it to `to`. Returns whether
+    /// the delegation was valid and took effect.
     pub(super) fn delegate(
         &mut self,
         out: &mut dyn ChannelContext,
@@ -231,8 +236,8 @@ impl Allocator {
         from: PeerName,
         to: PeerName,
     ) -> bool {
-        // A takeover also outranks whatever the former owner has done to its ranges while it was
-        // cut off.
+        // A takeover raises the version by a large step, so that it wins over any delegations that
+        // the former owner signed while it was cut off.
         let step = if from == self.config.name {
             1
         } else {
@@ -263,9 +268,10 @@ impl Allocator {
         true
     }
 
-    /// Returns whether this host signs for addresses that have no delegation. Two admins that both
-    /// did so could contradict each other, and one that has not heard from its neighbours may only
-    /// lack the delegations.
+    /// Returns whether this host is the admin responsible for signing addresses that have no
+    /// delegation yet. Only the reachable admin with the lowest name does so, as two admins could
+    /// contradict each other. If there are other admins, it first compares delegations with a
+    /// neighbour, in case it has simply not received them yet.
     pub(super) fn is_first_signer(&self, out: &dyn ChannelContext) -> bool {
         let admins: Vec<_> = self
             .members()
@@ -296,7 +302,8 @@ impl Allocator {
         }
     }
 
-    /// Does an admin's duties. Called on every tick, and after a change of the roster.
+    /// If this host is an admin, creates the ring or confirms delegations, and takes back space
+    /// that members may not use. Called on every tick, and after a change of the roster.
     pub(super) fn administer(&mut self, out: &mut dyn ChannelContext) {
         let Some(members) = self
             .members()
@@ -309,12 +316,13 @@ impl Allocator {
             self.confirm_delegations(out);
             self.take_back_out_of_scope(out);
         } else if members.all().nth(1).is_some() {
-            // The other host may need an address while this one is down.
+            // A second host has joined. Create the ring now, because that host may need an address
+            // while this admin is down.
             self.start_bootstrap(out);
         }
     }
 
-    /// Takes over what members own in networks outside their scope, where they cannot use it.
+    /// Takes back the ranges that members own in named networks that they are not allowed to use.
     fn take_back_out_of_scope(&mut self, out: &mut dyn ChannelContext) {
         if self.lifecycle.read_only
             || self.lifecycle.departed
@@ -342,7 +350,7 @@ impl Allocator {
         }
     }
 
-    /// Signs all that rests on no present admin's signature.
+    /// Signs, as an admin, every assignment that no current admin has signed yet.
     fn confirm_delegations(&mut self, out: &mut dyn ChannelContext) {
         if self.lifecycle.read_only || self.lifecycle.departed || !self.is_synchronised(out) {
             return;
@@ -379,7 +387,8 @@ impl Allocator {
         }
     }
 
-    /// Returns all assignments, with this host's adjacent ones joined.
+    /// Returns all assignments, so that one delegation can replace all earlier ones of this host.
+    /// Adjacent ranges of this host are merged.
     fn checkpoint(&self) -> Vec<Assignment> {
         let mut all: Vec<_> = self
             .delegations
@@ -388,8 +397,9 @@ impl Allocator {
             .map(|part| part.assignment)
             .collect();
 
-        // Addresses that have never changed hands keep version 0. If this host runs from an old
-        // backup, a higher one would undo the delegations that it has forgotten.
+        // Don't merge ranges that have never changed hands, so that they keep version 0. If this
+        // host was restored from an old backup, a higher version would override delegations that it
+        // has forgotten.
         all.dedup_by(|next, last| {
             let is_ours = last.owner == self.config.name && next.owner == self.config.name;
             let has_changed_hands = last.version > 0 && next.version > 0;
@@ -404,7 +414,7 @@ impl Allocator {
         all
     }
 
-    /// Tells the other hosts how many of this one's addresses are in use.
+    /// Tells the other hosts how many of this host's addresses are in use.
     pub(super) fn report_usage(&mut self, out: &dyn ChannelContext) {
         if self.has_host_keys() && !self.lifecycle.departed {
             let used = self

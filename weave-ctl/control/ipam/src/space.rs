@@ -83,29 +83,42 @@ impl RangeSet {
     }
 }
 
-/// Cache of the number of free addresses in disjoint ranges: end and count of each range, by its
-/// start. The counts are needed after each operation, and counting anew would be slow in a
-/// fragmented space.
+/// Cache of the number of free addresses in disjoint ranges, keyed by the start of each range. The
+/// counts are needed after each operation, and recounting would be slow in a fragmented space.
 #[derive(Debug, Default, Clone)]
-struct FreeCountCache(BTreeMap<Address, (Address, u32)>);
+struct FreeCountCache(BTreeMap<Address, CachedCount>);
+
+/// Number of free addresses in one cached range.
+#[derive(Debug, Clone, Copy)]
+struct CachedCount {
+    /// End of the range, exclusive.
+    end: Address,
+    count: u32,
+}
 
 impl FreeCountCache {
     fn get(&self, range: Range) -> Option<u32> {
-        let &(end, count) = self.0.get(&range.start)?;
+        let &CachedCount { end, count } = self.0.get(&range.start)?;
         (end == range.end).then_some(count)
     }
 
     fn insert(&mut self, range: Range, count: u32) {
-        while let Some((&start, &(end, _))) = self.0.range(..range.end).next_back()
+        while let Some((&start, &CachedCount { end, .. })) = self.0.range(..range.end).next_back()
             && end > range.start
         {
             self.0.remove(&start);
         }
-        self.0.insert(range.start, (range.end, count));
+        self.0.insert(
+            range.start,
+            CachedCount {
+                end: range.end,
+                count,
+            },
+        );
     }
 
     fn adjust(&mut self, addr: Address, by: i32) {
-        if let Some((_, (end, count))) = self.0.range_mut(..=addr).next_back()
+        if let Some((_, CachedCount { end, count })) = self.0.range_mut(..=addr).next_back()
             && addr < *end
         {
             *count = count.saturating_add_signed(by);
@@ -169,8 +182,8 @@ impl AddressSpace {
     /// Removes a block of free addresses in `range`, to be given to another peer, and returns the
     /// block.
     ///
-    /// The block is the largest CIDR-aligned one, the last of several equal ones. If it contains
-    /// more than half of the free addresses, only its upper half is removed.
+    /// Picks the largest CIDR-aligned block, and the highest of them in case of a tie. If that
+    /// block contains more than half of the free addresses, only its upper half is removed.
     pub(crate) fn donate(&mut self, range: Range) -> Option<Range> {
         let mut best: Option<Range> = None;
         let mut free = 0;
@@ -191,9 +204,9 @@ impl AddressSpace {
         Some(chosen)
     }
 
-    /// Like [`Self::donate`], for a peer that asks for `count` addresses. The block is the highest
-    /// CIDR-aligned one of that size. It is smaller if there is none, or it would take more than
-    /// half of the free addresses.
+    /// Like [`Self::donate`], for a peer that asks for `count` addresses. Picks the highest
+    /// CIDR-aligned block of that size. Falls back to a smaller block if none of that size is free,
+    /// or if it would take more than half of the free addresses.
     pub(crate) fn donate_block(&mut self, range: Range, count: u32) -> Option<Range> {
         let chunks: Vec<_> = self.free.overlapping(range).collect();
         let largest = count.min(self.free.count(range) / 2).max(1).ilog2();
@@ -287,7 +300,7 @@ pub(super) fn merge_adjacent(ranges: &[Range]) -> Vec<Range> {
     merged.map(|(start, end)| Range { start, end }).collect()
 }
 
-/// Returns the range from `start` up to, but without, `end`.
+/// Returns the range from `start` up to, but not including, `end`.
 pub(super) fn span(start: Address, end: Address) -> Range {
     Range { start, end }
 }
@@ -297,8 +310,7 @@ pub(super) fn single(addr: Address) -> Range {
     span(addr, addr.saturating_add(1))
 }
 
-/// Returns the largest CIDR-aligned block of a non-empty range (control.md 1.5, last paragraph but
-/// one).
+/// Returns the largest CIDR-aligned block within a non-empty range (control.md 1.5).
 fn largest_aligned(range: Range) -> Range {
     let size = 1 << range.size().max(1).ilog2();
     let offset = range.start % size;
@@ -356,6 +368,7 @@ mod tests {
         space.extend(&[range(ip("10.32.0.0"), ip("10.48.0.0"))]);
         let subnet = range(ip("10.32.0.0"), ip("10.48.0.0"));
         space.claim(ip("10.32.0.1")).unwrap();
+
         assert_eq!(
             space.donate(subnet),
             Some(range(ip("10.44.0.0"), ip("10.48.0.0")))
@@ -377,6 +390,7 @@ mod tests {
     fn the_last_free_address_is_donated() {
         let mut space = AddressSpace::default();
         space.extend(&[range(7, 8)]);
+
         assert_eq!(space.donate(range(0, 100)), Some(range(7, 8)));
         assert_eq!(space.donate(range(0, 100)), None);
     }
@@ -386,10 +400,12 @@ mod tests {
         let mut space = AddressSpace::default();
         space.extend(&[range(ip("10.0.0.0"), ip("10.0.0.4"))]);
         space.claim(ip("10.0.0.1")).unwrap();
+
         let again = space.claim(ip("10.0.0.1")).unwrap_err();
         assert_eq!(again.to_string(), "Address 10.0.0.1 is not free to claim");
         assert!(space.claim(ip("10.0.0.4")).is_err());
         assert!(space.free(ip("10.0.0.2")).is_err());
+
         space.free(ip("10.0.0.1")).unwrap();
         assert!(space.covers_exactly(&[range(ip("10.0.0.0"), ip("10.0.0.4"))]));
         assert_eq!(

@@ -54,9 +54,9 @@ impl Allocator {
         gained
     }
 
-    /// Finds the owner of a range by name, or any peer by nickname, else by name. Of several peers
-    /// with the same nickname (after a reset of the host), prefers one that owns a range, then one
-    /// that is unreachable.
+    /// Resolves `text` to a peer. Tries the names of the range owners first, then nicknames, then
+    /// any valid peer name. Several peers can share a nickname after a host was reset. In that case
+    /// a peer that owns a range is preferred, and then an unreachable one.
     pub(super) fn find_peer(&mut self, out: &dyn ChannelContext, text: &str) -> Option<PeerName> {
         self.learn_owner_nicknames(out);
         let owners = self.ring.owners();
@@ -92,8 +92,9 @@ impl Allocator {
         let heir = if self.has_ring() { successor } else { None };
         self.hand_over(out);
 
-        // The protocol has no acknowledgement, but every peer answers a request for space, once it
-        // has saved what came before.
+        // The protocol has no acknowledgement for the handover, so send the successor a dummy
+        // request for space. A peer answers it only after saving the earlier messages, which
+        // confirms the handover.
         self.lifecycle.heir = None;
         if let Some(heir) = heir {
             self.send_state(out, heir);
@@ -152,8 +153,8 @@ impl Allocator {
             .or_else(|| named.clone().next())
     }
 
-    /// Returns whether a peer is a member without a lease. Without host keys, every peer is
-    /// permanent.
+    /// Returns whether `peer` is a permanent member rather than an ephemeral host. Without host
+    /// keys, every peer is permanent.
     fn is_permanent(&self, peer: PeerName) -> bool {
         self.members()
             .is_none_or(|members| members.get(peer).is_some_and(|host| host.lease.is_none()))

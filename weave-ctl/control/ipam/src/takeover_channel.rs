@@ -57,7 +57,8 @@ impl TakeoverMessage {
         line
     }
 
-    /// Returns whether the message tells only of this peer.
+    /// Returns whether the message concerns only its own sender. With host keys, hosts that are not
+    /// admins may send only such messages.
     fn is_about(&self, sender: PeerName) -> bool {
         match self {
             Self::Intend { .. } | Self::Object { .. } => false,
@@ -137,7 +138,8 @@ impl Channel for TakeoverChannel {
         Ok(())
     }
 
-    /// With host keys only unicasts count, as their senders are authentic.
+    /// Ignores broadcasts in a cluster with host keys, because only the sender of a unicast is
+    /// authenticated.
     fn on_broadcast(
         &mut self,
         out: &mut dyn ChannelContext,

@@ -4,10 +4,10 @@
 //! The key of an entry is its token (first address); its record version, which neighbours compare,
 //! consists of its own version, owner and free count. A grant of addresses to another peer changes
 //! several entries, and a merge must never see only some of them. The records for a neighbour are
-//! therefore always all entries that the neighbour lacks or has in an older version, taken from one
-//! state of the ring and sent in one message. Merging these gives the same result as merging the
-//! whole ring. Without a ring, or if seeds or range differ, the full state is sent, as to Weave Net
-//! peers.
+//! therefore always all entries that the neighbour is missing or has in an older version, taken
+//! from one state of the ring and sent in one message. Merging these gives the same result as
+//! merging the whole ring. Without a ring, or if seeds or range differ, the full state is sent, as
+//! to Weave Net peers.
 //!
 //! ```text
 //! number of owners | for each: name (6 bytes), nickname
@@ -79,8 +79,8 @@ impl Reconcile for Allocator {
     }
 
     fn forwards_by_gossip(&self) -> bool {
-        // A peer whose space was taken over during its absence must learn of that before it
-        // allocates an address.
+        // Gossip is too slow for ring changes: a peer whose space was taken over during its absence
+        // must learn of the takeover before it allocates an address.
         false
     }
 
@@ -298,12 +298,12 @@ mod tests {
         }
     }
 
-    /// Returns the entries that a peer with the versions `has` lacks.
+    /// Returns the entries of the ring `of` that are newer than the versions in `has`.
     fn delta(of: &Ring, has: &Versions) -> Ring {
-        let lacks = |e: &&AddressRingEntry| {
+        let is_newer = |e: &&AddressRingEntry| {
             record_version(e).is_newer_than(has.get(&e.token.into()).copied(), u32::MAX.into())
         };
-        let entries: Vec<AddressRingEntry> = of.entries.iter().filter(lacks).copied().collect();
+        let entries: Vec<AddressRingEntry> = of.entries.iter().filter(is_newer).copied().collect();
         let (entries, ..) = decode(&encode(&entries, &BTreeMap::new())).unwrap();
         Ring {
             entries,
@@ -312,52 +312,57 @@ mod tests {
     }
 
     proptest! {
-        /// Holds for any history, even if the requester's ring has changed before the reply
-        /// arrives.
-        #[test]
-        fn what_is_lacking_gives_the_same_ring_as_everything(seed: u64, steps in 0..60, later in 0..8, used: bool) {
-            let mut rng = SmallRng::seed_from_u64(seed);
-            let mut rings = rings();
-            for _ in 0..steps {
-                step(&mut rings, &mut rng);
+    /// Merging only the missing entries gives the same ring as merging all entries, even if the
+    /// requester's ring changes before the reply arrives.
+            #[test]
+            fn what_is_lacking_gives_the_same_ring_as_everything(seed: u64, steps in 0..60, later in 0..8, used: bool) {
+                let mut rng = SmallRng::seed_from_u64(seed);
+                let mut rings = rings();
+                for _ in 0..steps {
+                    step(&mut rings, &mut rng);
+                }
+
+                let requester = rng.random_range(0..PEERS);
+                let responder = rng.random_range(0..PEERS);
+                let entries = rings[requester].entries.iter();
+                let has = entries.map(|e| (e.token.into(), record_version(e))).collect::<Versions>();
+                let reply = delta(&rings[responder], &has);
+                let everything = rings[responder].clone();
+
+                for _ in 0..later {
+                    step(&mut rings, &mut rng);
+                }
+
+                let mut by_all = rings[requester].clone();
+                let mut by_delta = rings[requester].clone();
+                let in_use = |range: Range| used && range.contains(1100);
+                prop_assert_eq!(by_delta.merge(&reply, in_use), by_all.merge(&everything, in_use));
+                prop_assert_eq!(by_delta, by_all);
             }
-            let requester = rng.random_range(0..PEERS);
-            let responder = rng.random_range(0..PEERS);
-            let entries = rings[requester].entries.iter();
-            let has = Versions::from_iter(entries.map(|e| (e.token.into(), record_version(e))));
-            let reply = delta(&rings[responder], &has);
-            let everything = rings[responder].clone();
-            for _ in 0..later {
-                step(&mut rings, &mut rng);
+
+            #[test]
+            fn any_bytes(seed: u64, at in any::<prop::sample::Index>(), byte: u8) {
+                let mut rng = SmallRng::seed_from_u64(seed);
+                let mut rings = rings();
+                for _ in 0..20 {
+                    step(&mut rings, &mut rng);
+                }
+
+                let entries = rings[0].entries.clone();
+                let mut nicknames = BTreeMap::from([(peer(0), "one".to_owned())]);
+                let mut bytes = encode(&entries, &nicknames);
+                // Encoding keeps only the nicknames of owners.
+                nicknames.retain(|name, _| entries.iter().any(|entry| entry.peer == *name));
+                prop_assert_eq!(decode(&bytes).unwrap(), (entries, nicknames));
+
+                let at = at.index(bytes.len());
+                bytes[at] = byte;
+                let _ = decode(&bytes);
+                prop_assert!(decode(&bytes[..at]).is_err());
             }
-            let mut by_all = rings[requester].clone();
-            let mut by_delta = rings[requester].clone();
-            let in_use = |range: Range| used && range.contains(1100);
-            prop_assert_eq!(by_delta.merge(&reply, in_use), by_all.merge(&everything, in_use));
-            prop_assert_eq!(by_delta, by_all);
         }
 
-        #[test]
-        fn any_bytes(seed: u64, at in any::<prop::sample::Index>(), byte: u8) {
-            let mut rng = SmallRng::seed_from_u64(seed);
-            let mut rings = rings();
-            for _ in 0..20 {
-                step(&mut rings, &mut rng);
-            }
-            let entries = rings[0].entries.clone();
-            let mut nicknames = BTreeMap::from([(peer(0), "one".to_owned())]);
-            let mut bytes = encode(&entries, &nicknames);
-            // Encoding keeps only the nicknames of owners.
-            nicknames.retain(|name, _| entries.iter().any(|entry| entry.peer == *name));
-            prop_assert_eq!(decode(&bytes).unwrap(), (entries, nicknames));
-            let at = at.index(bytes.len());
-            bytes[at] = byte;
-            let _ = decode(&bytes);
-            prop_assert!(decode(&bytes[..at]).is_err());
-        }
-    }
-
-    /// control.md A.1.
+    /// Checks the encoding against the test vectors in control.md A.1.
     #[test]
     fn vectors_of_the_specification() {
         let entry =
@@ -369,6 +374,7 @@ mod tests {
         let nicknames = [(peer(0), "one".to_owned()), (peer(1), "two".to_owned())];
         let bytes = encode(&entries, &BTreeMap::from(nicknames));
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+
         assert_eq!(
             hex,
             "02000000000001036f6e650000000000020374776f020a20000000008080200a280000010364"

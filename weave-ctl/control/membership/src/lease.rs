@@ -1,10 +1,12 @@
-//! Leases of ephemeral hosts (wire.md 13.7). The admin that has admitted such a host is its
-//! *lease server*.
+//! Leases of ephemeral hosts (wire.md 13.7). Such a host may use its addresses only while it has a
+//! lease from its *lease server*, the admin that admitted it. The lease server removes the host
+//! once it has been silent for a configured time, called the *absence*. This module has the state
+//! of both sides, and the `LeaseMessage` that they exchange.
 //!
 //! # Invariants
-//! - A lease is counted from the time at which the host has asked, and the absence from the time at
-//!   which the lease server has answered. The lease is also shorter, so it ends first, without any
-//!   comparison of clocks.
+//! - A lease always ends before the host is removed, without any comparison of clocks. The host
+//!   counts the lease from its request, while the lease server counts the longer absence from its
+//!   answer.
 //! - A host that has asked to leave accepts no further lease.
 
 use std::collections::BTreeMap;
@@ -15,7 +17,7 @@ use weave_types::Now;
 
 use crate::roster::PublicKey;
 
-/// Shortest absence after which a host is removed.
+/// Lower limit for the time that an ephemeral host can be silent before it is removed.
 pub const MIN_ABSENCE: Duration = Duration::from_secs(30);
 /// Interval between requests while none is answered.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,9 +29,9 @@ const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// Identifies a request for a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseRequestId {
-    /// Random number of the process that has asked.
+    /// Random number that identifies the requesting process.
     run: u64,
-    /// Time on that host's clock.
+    /// Time of the request, on the requesting host's clock.
     at: Duration,
 }
 
@@ -39,22 +41,23 @@ pub struct LeaseRequestId {
 pub enum LeaseMessage {
     /// Asks for a lease.
     Renew { asked: LeaseRequestId },
-    /// Grants it. `ticket` is valid until the next grant; `space` is a hash of the addresses that
-    /// the host owns; `None` if the lease server allocates no addresses.
+    /// Grants a lease. `ticket` is a random number that is valid until the next grant. `space` is a
+    /// hash of the addresses that the host owns, or `None` if the lease server allocates no
+    /// addresses.
     Grant {
         asked: LeaseRequestId,
         ticket: u64,
         space: Option<u64>,
     },
-    /// The host has stopped using its addresses. The ticket keeps others from repeating this
-    /// message later.
+    /// Reports that the host has stopped using its addresses. It quotes the ticket of the latest
+    /// grant, so that the message cannot be replayed later.
     Leave { ticket: u64 },
     /// Confirms that the host is about to be removed.
     Left,
 }
 
-/// State of an ephemeral host. Times are those of a clock that goes on while the machine is
-/// suspended.
+/// Lease state of an ephemeral host. All times come from a clock that keeps running while the
+/// machine is suspended.
 #[derive(Debug, Default)]
 pub struct Lessee {
     run: u64,
@@ -86,14 +89,14 @@ impl Lessee {
         self.until
     }
 
-    /// Ends the lease for good. The lease server is told so in answer to its next grant.
+    /// Ends the lease permanently. The host answers the lease server's next grant with `Leave`.
     pub fn leave(&mut self) {
         self.is_leaving = true;
         self.until = Duration::ZERO;
         self.next_request = Duration::ZERO;
     }
 
-    /// Sends a request if one is due. `send` returns whether a route leads to the lease server.
+    /// Sends a request if one is due. `send` returns whether there is a route to the lease server.
     pub fn renew(&mut self, now: Duration, send: impl FnOnce(LeaseMessage) -> bool) {
         let asked = LeaseRequestId {
             run: self.run,
@@ -112,12 +115,13 @@ impl Lessee {
             .is_some_and(|since| since + OVERDUE_AFTER <= now)
     }
 
-    /// Handles a grant, and returns the answer. `agrees`: whether both hosts have the same idea of
-    /// this one's addresses.
+    /// Handles a grant, and returns the answer to send, if any. `agrees` says whether this host and
+    /// the lease server agree on which addresses this host owns.
     pub fn on_grant(
         &mut self,
         now: Duration,
-        (asked, ticket): (LeaseRequestId, u64),
+        asked: LeaseRequestId,
+        ticket: u64,
         absence: Duration,
         agrees: bool,
     ) -> Option<LeaseMessage> {
@@ -130,8 +134,9 @@ impl Lessee {
             return Some(LeaseMessage::Leave { ticket });
         }
 
-        // After a gap, the lease server may have taken addresses that this host still counts as its
-        // own.
+        // While the lease was expired, the lease server may have taken back addresses that this
+        // host still considers its own. Accept a new lease only once both sides agree on the
+        // addresses.
         if now < self.until || agrees {
             self.until = self.until.max(asked.at + absence - absence / 10);
             self.next_request = asked.at + MAX_RENEWAL_INTERVAL.min(absence / 6);
@@ -141,10 +146,18 @@ impl Lessee {
     }
 }
 
-/// State of an admin: the time at which it has last granted each host a lease, with the ticket;
-/// `None` once the host has left.
+/// Lease state of an admin. Maps each ephemeral host to its latest grant, or to `None` once the
+/// host has left.
 #[derive(Debug, Default)]
-pub struct LeaseServer(BTreeMap<PublicKey, Option<(Now, u64)>>);
+pub struct LeaseServer(BTreeMap<PublicKey, Option<LatestGrant>>);
+
+/// The most recent lease granted to a host.
+#[derive(Debug, Clone, Copy)]
+struct LatestGrant {
+    at: Now,
+    /// Number that the host must quote in order to leave; 0 if this process has issued none.
+    ticket: u64,
+}
 
 impl LeaseServer {
     /// Handles a message of a host that this admin has admitted, and returns the answer. `ticket`
@@ -154,11 +167,12 @@ impl LeaseServer {
         now: Now,
         host: PublicKey,
         message: LeaseMessage,
-        (ticket, space): (u64, Option<u64>),
+        ticket: u64,
+        space: Option<u64>,
     ) -> Option<LeaseMessage> {
         match message {
             LeaseMessage::Renew { asked } => {
-                self.0.insert(host, Some((now, ticket)));
+                self.0.insert(host, Some(LatestGrant { at: now, ticket }));
                 Some(LeaseMessage::Grant {
                     asked,
                     ticket,
@@ -167,16 +181,16 @@ impl LeaseServer {
             }
             LeaseMessage::Leave { ticket } => {
                 let grant = self.0.get_mut(&host)?;
-                grant.take_if(|(_, latest)| *latest == ticket && ticket != 0)?;
+                grant.take_if(|latest| latest.ticket == ticket && ticket != 0)?;
                 Some(LeaseMessage::Left)
             }
             LeaseMessage::Grant { .. } | LeaseMessage::Left => None,
         }
     }
 
-    /// Returns those of the admitted hosts whose leases have surely ended. Each is given with its
-    /// absence. That of a host that is new to this process begins now, as an earlier process may
-    /// just have granted a lease.
+    /// Returns the `hosts` whose leases have certainly ended. Each host is passed with the time
+    /// that it may stay silent. For a host that this process has not seen yet, that time starts
+    /// now, because the previous process may just have granted it a lease.
     pub fn expired(
         &mut self,
         now: Now,
@@ -186,9 +200,10 @@ impl LeaseServer {
         let mut expired = Vec::new();
 
         for (host, absence) in hosts {
-            match earlier.get(&host).copied().unwrap_or(Some((now, 0))) {
-                Some((at, ticket)) if now < at + absence => {
-                    self.0.insert(host, Some((at, ticket)));
+            let assumed = LatestGrant { at: now, ticket: 0 };
+            match earlier.get(&host).copied().unwrap_or(Some(assumed)) {
+                Some(grant) if now < grant.at + absence => {
+                    self.0.insert(host, Some(grant));
                 }
                 _ => expired.push(host),
             }
@@ -210,7 +225,8 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
-    /// Asks at this time, and returns the grant with this ticket.
+    /// Requests a lease at the time `now`, and returns the request ID and ticket of the resulting
+    /// grant.
     fn grant(
         lessee: &mut Lessee,
         lease_server: &mut LeaseServer,
@@ -219,9 +235,10 @@ mod tests {
     ) -> (LeaseRequestId, u64) {
         let mut answer = None;
         lessee.renew(at(now), |request| {
-            answer = lease_server.on_message(at(now), HOST, request, (ticket, None));
+            answer = lease_server.on_message(at(now), HOST, request, ticket, None);
             true
         });
+
         match answer {
             Some(LeaseMessage::Grant { asked, ticket, .. }) => (asked, ticket),
             other => panic!("{other:?}"),
@@ -237,12 +254,15 @@ mod tests {
     #[test]
     fn a_late_grant_does_not_outlast_the_absence() {
         let (lessee, lease_server) = (&mut Lessee::new(1), &mut LeaseServer::default());
-        let late = grant(lessee, lease_server, 10, 5);
-        lessee.on_grant(at(80), late, ABSENCE, false);
+        let (asked, ticket) = grant(lessee, lease_server, 10, 5);
+
+        lessee.on_grant(at(80), asked, ticket, ABSENCE, false);
         assert_eq!(lessee.until(), at(0), "the rings differ");
-        lessee.on_grant(at(80), late, ABSENCE, true);
+
+        lessee.on_grant(at(80), asked, ticket, ABSENCE, true);
         assert_eq!(lessee.until(), at(100));
         assert!(!is_expired(lease_server, 109) && is_expired(lease_server, 110));
+
         let restarted = &mut LeaseServer::default();
         assert!(!is_expired(restarted, 500) && !is_expired(restarted, 599));
     }
@@ -251,21 +271,23 @@ mod tests {
     fn messages_of_an_earlier_process_have_no_effect() {
         let (lessee, lease_server) = (&mut Lessee::new(1), &mut LeaseServer::default());
         lessee.leave();
-        let old = grant(lessee, lease_server, 10, 5);
-        let leave = lessee.on_grant(at(10), old, ABSENCE, true).unwrap();
+        let (asked, ticket) = grant(lessee, lease_server, 10, 5);
+
+        let leave = lessee
+            .on_grant(at(10), asked, ticket, ABSENCE, true)
+            .unwrap();
         assert_eq!(lessee.until(), at(0));
         assert_eq!(
-            lease_server.on_message(at(10), HOST, leave, (0, None)),
+            lease_server.on_message(at(10), HOST, leave, 0, None),
             Some(LeaseMessage::Left)
         );
+
         let next = &mut Lessee::new(2);
-        next.on_grant(at(11), old, ABSENCE, true);
+        next.on_grant(at(11), asked, ticket, ABSENCE, true);
         assert_eq!(next.until(), at(0));
+
         grant(next, lease_server, 12, 6);
-        assert_eq!(
-            lease_server.on_message(at(13), HOST, leave, (0, None)),
-            None
-        );
+        assert_eq!(lease_server.on_message(at(13), HOST, leave, 0, None), None);
         assert!(!is_expired(lease_server, 14));
     }
 }

@@ -11,11 +11,11 @@
 //!
 //! The *roster* (`weave-ctl/control/membership/src/roster`) is a set of signed admissions and
 //! revocations that only grows. Who is a member is a pure function of that set, so hosts agree as
-//! soon as they have the same records. A revocation lists the lines of the revoked key that still
-//! count, which makes backdating useless without any clock. `weave-ctl/control/node/src/trust.rs`
-//! owns key, roster and tokens, and `weave-ctl/control/node/src/node/members.rs` applies each
-//! change before the next message is read. A handshake carries the admissions of both ends, so it
-//! needs no third host.
+//! soon as they have the same records. A revocation lists the records of the revoked key that
+//! remain valid, so the revoked host gains nothing by backdating new ones, and no clock is needed.
+//! `weave-ctl/control/node/src/trust.rs` owns key, roster and tokens, and
+//! `weave-ctl/control/node/src/node/members.rs` applies each change before the next message is
+//! read. A handshake carries the admissions of both ends, so it needs no third host.
 //!
 //! **Password changes.** During a change (`passwords.rs`) a host has two passwords. When it dials,
 //! it tries the new one first. When it is dialled, the first encrypted message of the other peer

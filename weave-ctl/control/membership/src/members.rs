@@ -13,7 +13,8 @@ use crate::roster::{Credentials, HostRole, PublicKey, Roster, RosterHost};
 #[derive(Debug)]
 pub struct Members {
     credentials: Arc<Credentials>,
-    /// Two admins that admit hosts at the same time can give two keys one name.
+    /// Keys of the members by peer name. A name can have several keys if two admins admitted hosts
+    /// with that name at the same time.
     keys: BTreeMap<PeerName, Vec<PublicKey>>,
     /// Names of the hosts that were revoked, or whose admission is void.
     evicted: BTreeSet<PeerName>,

@@ -1,6 +1,6 @@
-//! Membership in Kubernetes, which follows the Node objects (control.md 5.6). All nodes know the
-//! password, also deleted ones, so each has a key of its own, whose public half is on its Node
-//! object.
+//! Membership in Kubernetes, where the Node objects decide who belongs to the cluster (control.md
+//! 5.6). The password is not enough, because a deleted node still knows it. Each node therefore has
+//! its own key, and publishes the public half on its Node object.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -43,7 +43,8 @@ impl fmt::Display for NodeIdentity {
 /// Peers that belong to a Kubernetes cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeList {
-    /// Identities on the Node objects. Clones have the same name until one of them takes another.
+    /// Identities published on the Node objects. Cloned machines share a peer name until one of
+    /// them picks a new one.
     pub identities: BTreeSet<NodeIdentity>,
     /// Addresses of the peers that have no key: nodes with Weave Net, and hosts outside Kubernetes.
     pub keyless: BTreeSet<IpNetwork>,
@@ -73,8 +74,9 @@ impl NodeList {
         self.keyless.iter().any(|network| network.contains(address))
     }
 
-    /// Returns whether a peer that has proved `key` may have a session. Without a connection its
-    /// address is unknown, so that of a peer without a key is left to its neighbours.
+    /// Returns whether a peer that has proved `key` may have an encrypted session with this host.
+    /// The peer's address may be unknown here, so a peer that is not a node is accepted whenever
+    /// keyless peers are allowed at all. Its neighbours check its address.
     #[must_use]
     pub fn allows_session(&self, name: PeerName, key: Option<PublicKey>) -> bool {
         if self.has_name(name) {

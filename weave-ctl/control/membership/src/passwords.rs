@@ -23,9 +23,9 @@ pub struct Passwords {
 }
 
 impl Passwords {
-    /// Returns the passwords after a change to `new`. A second change during the first one corrects
-    /// a mistake: the previous password, which all hosts share, stays valid unless the host returns
-    /// to it.
+    /// Returns the passwords after a change to `new`. A second change before the first has finished
+    /// is treated as a correction: the original password, which all hosts still share, stays the
+    /// previous one. If `new` is that original password, the two passwords swap places.
     #[must_use]
     pub fn change_to(&self, new: Password) -> Self {
         let shared = self.previous.as_ref().filter(|previous| **previous != new);
@@ -56,8 +56,8 @@ fn proof_of(password: &Password, session: &SessionKey, by_dialler: bool) -> Pass
     }))
 }
 
-/// Returns the proof of a password for one end of a key exchange. `binding` comes from the exporter
-/// of TLS (wire.md 14.2).
+/// Returns the proof that one end of a key exchange knows `password`. `binding` is keying material
+/// exported from TLS, which ties the proof to that exchange (wire.md 14.2).
 #[must_use]
 pub fn exchange_proof(password: &Password, binding: &[u8; 32]) -> Hex<32> {
     let parts: [&[u8]; 2] = [b"weave session\0", binding];
@@ -70,7 +70,8 @@ fn end(is_dialler: bool) -> &'static [u8] {
     if is_dialler { b"dialler" } else { b"dialled" }
 }
 
-/// Name of one end of one connection, which that end signs to prove its host key (wire.md 13.5).
+/// Value that identifies one end of one connection. That end signs it to prove its host key
+/// (wire.md 13.5).
 #[derive(PartialEq, Serialize, Deserialize)]
 struct ConnectionEnd {
     connection: Hex<32>,
@@ -99,13 +100,14 @@ impl PasswordProofs {
     }
 
     /// Returns the proof to send after the local password has changed to `password`; `None` if the
-    /// remote has it already.
+    /// remote already knows that this host uses that password.
     pub fn update(&mut self, password: &Password) -> Option<PasswordProof> {
         let proof = proof_of(password, &self.session, self.outbound);
         (std::mem::replace(&mut self.ours, proof) != proof).then_some(proof)
     }
 
-    /// Stores the remote's proof. The remote's password may still be unknown here.
+    /// Stores the remote's proof without checking it, because this host may not have that password
+    /// yet.
     pub fn receive(&mut self, proof: PasswordProof) {
         self.theirs = proof;
     }
@@ -208,9 +210,11 @@ mod tests {
     fn changes() {
         let started = passwords("old", None).change_to(password("typo"));
         assert_eq!(started, passwords("typo", Some("old")));
+
         let corrected = started.change_to(password("new"));
         assert_eq!(corrected, passwords("new", Some("old")));
         assert_eq!(corrected.finish_change(), passwords("new", None));
+
         // Hosts that were launched with the new password are still admitted.
         let taken_back = corrected.change_to(password("old"));
         assert_eq!(taken_back, passwords("old", Some("new")));
@@ -223,6 +227,7 @@ mod tests {
         let session = SessionKey::new([7; 32]);
         let ends = || [true, false].map(|outbound| PasswordProofs::new(&session, outbound, &old));
         let [mut a, mut b] = ends();
+
         assert!(a.remote_has(&old) && b.remote_has(&old) && !a.remote_has(&new));
         assert_eq!(a.update(&old), None, "the connection itself says so");
 
@@ -245,7 +250,8 @@ mod tests {
         assert_eq!(format!("{proof:?}"), "Proof(..)");
     }
 
-    /// wire.md B.6, with the session key of B.1.
+    /// Checks the proofs against the test vectors in wire.md B.6, which use the session key from
+    /// B.1.
     #[test]
     fn vectors_of_the_specification() {
         let session = unhex("571792dbfe9aa4f179b16d315ffec7ad5f7229afd4ddb2d80ccb5e5bd2e1b114");

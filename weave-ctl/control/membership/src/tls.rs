@@ -31,13 +31,13 @@ pub fn provider() -> CryptoProvider {
     ring::default_provider()
 }
 
-/// DER before the 32 bytes of an Ed25519 key: of a private one in PKCS #8, and of a public one (RFC
+/// DER headers that precede the 32 bytes of an Ed25519 private key (PKCS #8) and public key (RFC
 /// 8410).
 const PRIVATE_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 const PUBLIC_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
 
-/// Verifier that only makes the remote prove that it has its key. The roster decides afterwards
-/// whether the key is welcome.
+/// Verifier that accepts any key, as long as the remote proves that it has the private half. After
+/// the handshake, the caller checks the key against the roster.
 #[derive(Debug)]
 struct AnyKey;
 
@@ -130,7 +130,7 @@ fn certified_key(key: &SecretKey) -> Result<Arc<CertifiedKey>, Error> {
 /// Returns the configuration of a client with this key.
 ///
 /// # Errors
-/// Fails if the provider lacks TLS 1.3.
+/// Fails if the provider does not support TLS 1.3.
 pub fn client_config(key: &SecretKey, provider: CryptoProvider) -> Result<ClientConfig, Error> {
     let ours = certified_key(key)?;
     let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
@@ -147,7 +147,7 @@ pub fn client_config(key: &SecretKey, provider: CryptoProvider) -> Result<Client
 /// Returns the configuration of a server with this key.
 ///
 /// # Errors
-/// Fails if the provider lacks TLS 1.3.
+/// Fails if the provider does not support TLS 1.3.
 pub fn server_config(key: &SecretKey, provider: CryptoProvider) -> Result<ServerConfig, Error> {
     let ours = certified_key(key)?;
     let mut config = ServerConfig::builder_with_provider(Arc::new(provider))

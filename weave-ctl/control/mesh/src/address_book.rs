@@ -1,8 +1,8 @@
 //! Address book: last known addresses of peers, dialled while they are unreachable. Without it, a
 //! host through which all others have joined would know no peer after a change of its own address.
 //!
-//! `AddressBook` holds a limited number of `KnownPeer` entries, which are saved across restarts and
-//! expire when their peer stays away.
+//! `AddressBook` stores a limited number of `KnownPeer` entries, which are saved across restarts
+//! and expire when their peer stays away.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -17,8 +17,8 @@ const MAX_ADDRESSES: usize = 3;
 /// Time after which an absent peer is forgotten, in seconds: 14 days.
 const RETENTION: i64 = 14 * DAY;
 const DAY: i64 = 24 * 3600;
-/// Replaces [`RETENTION`] for a peer that is known only from other peers, which may have invented
-/// it.
+/// Shorter [`RETENTION`] for a peer that this host has only heard of through gossip, and that may
+/// therefore not exist.
 const INDIRECT_RETENTION: i64 = DAY;
 /// Resolution of the time at which a peer was last seen, in seconds. Coarse, because each change is
 /// written to disk.
@@ -85,7 +85,8 @@ impl KnownPeer {
 
     /// Returns whether the peer is currently at this address, as far as this host knows.
     fn is_at(&self, ip: IpAddr) -> bool {
-        // An announcement alone proves nothing: another site may use the same private subnet.
+        // Trust an announced address only if a connection has also used it, because another site
+        // may use the same private subnet.
         let mut current = self
             .addresses
             .iter()
@@ -380,8 +381,8 @@ impl AddressBook {
         });
     }
 
-    /// Handles `weave forget`: no longer dials the peer at that address. Peers that have moved
-    /// since only lose the address.
+    /// Handles `weave forget`: stops dialling the peer that is at `ip`. A peer that used this
+    /// address in the past is still dialled, but no longer at `ip`.
     pub(crate) fn forget(&mut self, ip: IpAddr) {
         self.set(DialPermission::Forgotten, |peer| peer.is_at(ip));
         self.drop_address(|peer, addr| addr.ip() == ip && !peer.is_at(ip));

@@ -1,5 +1,5 @@
-//! Candidate addresses (wire.md 5.1): those that this peer announces, and all that it knows of
-//! another.
+//! Candidate addresses, at which a peer might be reachable (wire.md 5.1). This module picks the
+//! addresses that this peer announces for itself, and collects the known addresses of other peers.
 //!
 //! Candidates come from the peer's own announcement, from the connections that other peers report,
 //! and from the address book. They are filtered for plausibility and ordered for dialling.
@@ -20,7 +20,7 @@ use super::targets::{dialable_address, is_plausible};
 
 /// Maximum number of addresses that a peer announces.
 pub const MAX_ANNOUNCED: usize = 8;
-/// Maximum number of those that are translated by NAT.
+/// Maximum number of announced addresses that are public addresses of a NAT router.
 const MAX_TRANSLATED: usize = 2;
 /// Maximum number of a peer's addresses that are taken from the connections of others.
 const MAX_REPORTED: usize = 4;
@@ -32,24 +32,24 @@ const FIRST_USER_PORT: u16 = 1024;
 /// Addresses at which peers are connected to others, by peer.
 pub(super) type Reported = BTreeMap<PeerName, BTreeSet<SocketAddr>>;
 
-/// Settings that decide which addresses are announced and believed.
+/// Settings that decide which addresses this peer announces, and which it accepts from other peers.
 #[derive(Debug, Clone, Default)]
 pub struct AddressSettings {
     /// Addresses from `--advertise-address`.
     pub advertised: Vec<SocketAddr>,
-    /// Ranges of containers, in which no peer listens.
+    /// Address ranges used by containers. An address in these ranges is never treated as a peer's.
     pub container_ranges: Vec<IpNetwork>,
-    /// Whether peers need a password or a key. Only then may they announce a port that no other
-    /// peer uses.
+    /// Whether peers must authenticate with a password or a key. Only authenticated peers are
+    /// trusted to announce a port that no other peer uses.
     pub is_authenticated: bool,
 }
 
 /// Addresses of this host.
 #[derive(Debug, Clone, Default)]
 pub struct OwnAddresses {
-    /// Those of the interfaces on which it listens.
+    /// Addresses of the interfaces on which this host listens.
     pub interfaces: Vec<IpAddr>,
-    /// Those at which peers beyond NAT see it.
+    /// Addresses at which peers on the other side of a NAT router see this host.
     pub translated: BTreeSet<IpAddr>,
 }
 
@@ -86,8 +86,8 @@ impl Mesh {
         distinct(in_use.into_iter().chain(others), MAX_CANDIDATES)
     }
 
-    /// Returns the addresses at which this peer or others have been connected to a peer. Unlike
-    /// those that it announces, it can't choose these freely.
+    /// Returns the addresses at which this host or other peers have been connected to `peer`. These
+    /// are harder for `peer` to forge than the addresses that it announces.
     #[must_use]
     pub fn observed_addresses_of(&self, peer: PeerName) -> Vec<SocketAddr> {
         let ports = self.targets.ports(&self.links());
@@ -103,8 +103,9 @@ impl Mesh {
         distinct(all, MAX_CANDIDATES)
     }
 
-    /// Returns whether discovery is on, the connection limit has room for this peer, and a partial
-    /// mesh has chosen it. A peer that is reachable in no other way is always wanted.
+    /// Returns whether this host should connect to `peer`. Discovery must be on, the connection
+    /// limit must not be reached, and in a partial mesh `peer` must be a chosen neighbour. The last
+    /// two conditions don't apply to a remembered peer that is otherwise unreachable.
     #[must_use]
     pub fn wants_connection(&self, peer: PeerName) -> bool {
         let is_lost = self.peers.get(peer).is_none() && self.address_book.may_dial(peer);
@@ -113,8 +114,9 @@ impl Mesh {
             && (is_lost || (is_chosen && self.targets.room(self.connections.len()) > 0))
     }
 
-    /// Returns the public addresses of this host that are on none of its interfaces: first those at
-    /// which neighbours have dialled it, then those at which they see it.
+    /// Returns this host's public addresses that are not on any of its interfaces, as behind NAT.
+    /// Addresses at which neighbours have dialled this host come first, then those from which they
+    /// see it connect.
     #[must_use]
     pub fn public_addresses(&self) -> Vec<SocketAddr> {
         let dialled = self
@@ -200,8 +202,9 @@ impl Mesh {
             .collect()
     }
 
-    /// Returns the addresses of a peer in the order of dialling. Those in use come before those
-    /// that it merely has, so that connections stay on the network that the user has chosen.
+    /// Returns the addresses of `peer` in the order in which to dial them. Addresses that
+    /// connections already use come before addresses that the peer only announces, so that new
+    /// connections stay on the network that the user has chosen.
     pub(super) fn candidates(
         &self,
         peer: PeerName,
@@ -240,23 +243,25 @@ impl Mesh {
 
     /// Returns the addresses at which other peers are connected to a peer.
     fn reported_addresses_of(&self, peer: PeerName, ports: &BTreeSet<u16>) -> BTreeSet<SocketAddr> {
-        let reported =
-            |other: &PeerSummary| self.reported_address(other.connection_with(peer)?, ports);
-        match self.peers.get(peer) {
-            // Its own record tells where to look.
-            Some(record) if self.peers.is_partial() => {
-                let others = record
-                    .connections
-                    .iter()
-                    .filter_map(|link| self.peers.get(link.name));
-                others.filter_map(reported).collect()
-            }
-            _ => self.peers.iter().filter_map(reported).collect(),
-        }
+        let reporters: Vec<&PeerSummary> = match self.peers.get(peer) {
+            // In a partial mesh, the peer's record lists its neighbours, so check only their
+            // records.
+            Some(record) if self.peers.is_partial() => record
+                .connections
+                .iter()
+                .filter_map(|link| self.peers.get(link.name))
+                .collect(),
+            _ => self.peers.iter().collect(),
+        };
+
+        reporters
+            .into_iter()
+            .filter_map(|other| self.reported_address(other.connection_with(peer)?, ports))
+            .collect()
     }
 
-    /// Addresses of the peers that are connected to other peers, and should be connected to this
-    /// one.
+    /// Returns the peers to which this host should connect but has no TCP connection, each with the
+    /// addresses at which other peers are connected to it.
     pub(super) fn reported_addresses(&self, ports: &BTreeSet<u16>) -> Reported {
         if self.peers.is_partial() {
             let wanted = self
@@ -293,7 +298,7 @@ impl Mesh {
         unix_now: i64,
     ) {
         let is_partial = self.peers.is_partial();
-        // A placeholder has no nickname yet.
+        // Skip placeholder records (UID 0), which have no nickname yet.
         let mut peers: Vec<_> = self.peers.iter().filter(|peer| peer.uid != 0).collect();
         if is_partial {
             // Each host remembers a different pseudo-random subset, so that a single failure is

@@ -22,7 +22,8 @@ pub type GossipData = Arc<dyn Any + Send + Sync>;
 #[error("{0}")]
 pub struct RejectedMessage(pub String);
 
-/// Outcome of a channel's handling of gossip or a broadcast: the data to pass on, if any.
+/// Result of handling gossip or a broadcast on a channel: the data to forward to other peers, if
+/// any.
 pub type Relayed = Result<Option<GossipData>, RejectedMessage>;
 
 /// Name of the channel for messages about paths (wire.md 14.2), which has a relay limit of its own.
@@ -60,13 +61,13 @@ pub struct ReachablePeers {
     /// True while the first attempt to connect to a direct peer (one named by the user) or a
     /// remembered peer is pending.
     pub connecting: bool,
-    /// True if a direct peer was never reached: it may belong to a cluster that this peer does not
-    /// see.
+    /// True if a peer named by the user was never reached. That peer may belong to a cluster that
+    /// this peer cannot see yet.
     pub missing: bool,
     /// True if a remembered peer is unreachable, and has neither left nor been forgotten.
     pub absent: bool,
-    /// True if a peer was added so recently that other peers may not know it, or that more may
-    /// follow.
+    /// True if a peer joined very recently. Other peers may not know it yet, and more may be about
+    /// to join.
     pub growing: bool,
 }
 
@@ -84,7 +85,8 @@ pub trait ChannelContext {
     }
     /// Nickname from the topology.
     fn nickname(&self, peer: PeerName) -> Option<String>;
-    /// Number of peers named by the user that may still be dialled (control.md 1.11 "Quorum").
+    /// Number of peers named by the user that may still be dialled. IPAM derives its quorum from
+    /// this (control.md 1.11).
     fn active_targets(&self) -> usize;
     /// Peers that are reachable now.
     fn membership(&self) -> ReachablePeers;
@@ -96,7 +98,7 @@ pub trait ChannelContext {
     fn keys(&self) -> Option<&dyn MemberKeys> {
         None
     }
-    /// Returns the host keys, if only signed records count.
+    /// Returns the host keys if the cluster is locked, that is, if it accepts only signed records.
     fn locked_keys(&self) -> Option<&dyn MemberKeys> {
         self.keys().filter(|keys| keys.is_locked())
     }
@@ -111,16 +113,17 @@ pub trait ChannelContext {
     fn gossip(&mut self, data: GossipData);
 }
 
-/// Named gossip channel (wire.md 4.1). Pure: time comes from the [`ChannelContext`].
+/// Named gossip channel (wire.md 4.1). It does no I/O, and gets the time from the
+/// [`ChannelContext`].
 ///
-/// Anyone may have forged what a channel receives. A channel that stores records takes their
-/// versions and their room from [`crate::records`], and gets an attack in
+/// Anything that a channel receives may be forged. A channel that stores records should use the
+/// version rules and size limits in [`crate::records`], and needs a forgery test in
 /// `tests/sim/tests/sim_forged.rs`.
 pub trait Channel {
     /// Returns the size limits of the channel.
     fn limits(&self) -> ChannelLimits;
-    /// Handles a unicast (tag 5) addressed to this peer. In a locked cluster `from` is authentic,
-    /// unlike that of a broadcast.
+    /// Handles a unicast (tag 5) addressed to this peer. In a cluster that requires host keys,
+    /// `from` is authenticated. The sender of a broadcast never is.
     ///
     /// # Errors
     /// Fails if the channel rejects the message, which closes the connection.

@@ -8,8 +8,8 @@ use super::gossip::TOPOLOGY;
 use super::message::MeshMessage;
 use super::reconcile::wire::ReconcileBody;
 
-/// Name under which all channels that this peer does not have are counted. Other peers can invent
-/// any number of channel names, so these get no counters of their own.
+/// Name under which the traffic of all unknown channels is counted together. Other peers can invent
+/// any number of channel names, so unknown channels don't get separate counters.
 pub(crate) const OTHERS: &str = "other";
 
 /// Messages on one channel since the start. Sizes are those of the payloads.
@@ -123,6 +123,7 @@ mod tests {
         counters
             .0
             .extend(["ours", TOPOLOGY].map(|name| (name, ChannelTraffic::default())));
+
         for channel in ["ours", "theirs", "and theirs", TOPOLOGY] {
             let source = PeerName::from_bytes(&[1; 6]).unwrap();
             let payload = vec![0; 5];
@@ -133,6 +134,7 @@ mod tests {
                 payload,
             }));
         }
+
         let counted: Vec<_> = counters
             .0
             .iter()

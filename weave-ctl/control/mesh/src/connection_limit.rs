@@ -27,6 +27,11 @@ fn extra_connections(limit: usize) -> usize {
     limit.div_ceil(16)
 }
 
+/// Returns the number of connections from `ip` in `counts`.
+fn count_at(counts: &BTreeMap<IpAddr, usize>, ip: IpAddr) -> usize {
+    counts.get(&ip).copied().unwrap_or_default()
+}
+
 impl Mesh {
     /// Enforces the connection limit for a new connection; may close one that is not established.
     pub(super) fn make_room(
@@ -72,22 +77,24 @@ impl Mesh {
     /// least two more unestablished connections than `newcomer` has.
     fn find_replaceable(&self, call: &MeshCall<'_>, newcomer: IpAddr) -> Option<ConnId> {
         let counts = self.count_by_address(|c| !c.established);
-        let count = |ip: IpAddr| counts.get(&ip).copied().unwrap_or_default();
         let candidates = self.connections.iter().filter(|(_, c)| {
-            let crowded = count(c.remote_addr.ip()) > count(newcomer) + 1;
+            let crowded = count_at(&counts, c.remote_addr.ip()) > count_at(&counts, newcomer) + 1;
             !c.established && (crowded || c.added_at + ESTABLISH_GRACE_PERIOD <= call.now)
         });
 
-        // Among equals the first one, which is the oldest.
-        let (conn, _) = candidates.min_by_key(|(_, c)| Reverse(count(c.remote_addr.ip())))?;
+        // Pick a connection from the address that has the most. Ties go to the oldest connection.
+        let (conn, _) =
+            candidates.min_by_key(|(_, c)| Reverse(count_at(&counts, c.remote_addr.ip())))?;
         Some(conn)
     }
 
     /// Returns the connection to close in favour of `newcomer`, a peer that is reachable in no
-    /// other way: that of the neighbour with the most connections, provided it stays reachable
-    /// through another. An attacker could invent any number of such isolated peers. Once they
-    /// exceed half of the limit, one of them is closed instead: the newest from the address that
-    /// has the most.
+    /// other way.
+    ///
+    /// Normally this is the connection to the best-connected neighbour that stays reachable through
+    /// another neighbour. But an attacker could invent any number of isolated peers like
+    /// `newcomer`. Once isolated peers use more than half of the limit, the newest of them from the
+    /// busiest address is closed instead.
     fn least_needed(&self, newcomer: PeerName) -> Option<ConnId> {
         let counts = self.count_by_address(|c| self.is_isolated(c, newcomer));
         if counts.values().sum::<usize>() > self.config.conn_limit / 2 {
@@ -95,9 +102,7 @@ impl Mesh {
                 .connections
                 .iter()
                 .filter(|(_, c)| self.is_isolated(c, newcomer))
-                .max_by_key(|(_, c)| {
-                    counts.get(&c.remote_addr.ip()).copied().unwrap_or_default()
-                })?;
+                .max_by_key(|(_, c)| count_at(&counts, c.remote_addr.ip()))?;
             return Some(conn);
         }
 
@@ -112,12 +117,8 @@ impl Mesh {
             parts.values().filter(|part| Some(*part) == own).count() > 1
         });
 
-        Some(
-            spare
-                .map(|(conn, c)| (self.remote_degree(c), conn))
-                .max()?
-                .1,
-        )
+        let (_, conn) = spare.map(|(conn, c)| (self.remote_degree(c), conn)).max()?;
+        Some(conn)
     }
 
     /// Returns the number of connections that the remote peer has.
@@ -127,8 +128,8 @@ impl Mesh {
             .map_or(0, |peer| peer.connections.len())
     }
 
-    /// Returns whether a connection is established, and is the only one of a neighbour other than
-    /// `newcomer`.
+    /// Returns whether `connection` is established and is the remote peer's only connection. Always
+    /// false for the connection to `newcomer`.
     fn is_isolated(&self, connection: &MeshConnection, newcomer: PeerName) -> bool {
         connection.established
             && connection.remote != newcomer

@@ -16,7 +16,8 @@ pub(super) struct MeshConnection {
     pub(super) remote: PeerName,
     pub(super) remote_addr: SocketAddr,
     pub(super) remote_uid: u64,
-    /// The remote's claim to its name; Weave Net does not send one.
+    /// The remote's credentials for keeping its peer name in a name collision. Weave Net sends
+    /// none.
     pub(super) claim: Option<PeerNameClaim>,
     /// Start of the connection, in Unix seconds.
     pub(super) since: u64,
@@ -34,7 +35,7 @@ pub(super) struct MeshConnection {
     pub(super) added_at: Now,
     /// Time at which this end last offered, or agreed, to close the connection.
     pub(super) released_at: Option<Now>,
-    /// True if the remote does not identify itself as a program other than Weave Net.
+    /// True if the remote sent no `Implementation` feature, which means that it runs Weave Net.
     pub(super) is_weave_net: bool,
     /// True if the neighbours exchange single records instead of full states.
     pub(super) reconciles: bool,
@@ -44,7 +45,8 @@ pub(super) struct MeshConnection {
     pub(super) queue: SendQueue,
     /// Rate limit of the messages relayed for the remote.
     pub(super) relays: TokenBucket,
-    /// The same for unicasts about paths, which must not crowd out other gossip.
+    /// Separate rate limit for relayed unicasts about paths, so that they cannot crowd out other
+    /// gossip.
     pub(super) paths_relays: TokenBucket,
 }
 

@@ -22,7 +22,7 @@ use super::ConnId;
 use super::connection_table::MeshConnection;
 use super::core::{CompletedHandshake, GARBAGE_DELAY, Mesh, MeshCall, MeshOutput};
 use super::gossip::{PendingGossip, TOPOLOGY};
-use super::handshake::Dialect;
+use super::handshake::{Dialect, PeerFeatures};
 use super::message::MeshMessage;
 use super::name_claim::{ClusterStanding, NameClaimant, PeerNameClaim};
 use super::peers::MAX_PEERS;
@@ -40,7 +40,8 @@ const FEATURE_LOST: &str = "Lost";
 /// Maximum number of connections in that list.
 const MAX_LOST: usize = 32;
 
-/// Reasons why a connection is not admitted to the mesh (texts of wire.md 2.7, 2.8).
+/// Reasons why a connection is not admitted to the mesh. The texts are specified in wire.md 2.7 and
+/// 2.8.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ConnectionRefusal {
     #[error("Found unknown remote name: {0} at {1}")]
@@ -72,6 +73,47 @@ impl ConnectionRefusal {
     }
 }
 
+impl MeshConnection {
+    /// Returns the state of a connection that has just been admitted, and is not established yet.
+    fn from_handshake(
+        call: &MeshCall<'_>,
+        handshake: &CompletedHandshake,
+        dialled: Option<SocketAddr>,
+        replaced_uid: Option<u64>,
+    ) -> Self {
+        let features = &handshake.features;
+        let reconciles = features
+            .extra
+            .get(FEATURE)
+            .is_some_and(|f| f == FEATURE_VALUE);
+
+        Self {
+            remote: features.name,
+            remote_addr: targets::canonical(handshake.remote),
+            remote_uid: features.uid,
+            claim: PeerNameClaim::from_features(features),
+            since: u64::try_from(call.unix_now).unwrap_or_default(),
+            last_received: call.now,
+            contested_at: None,
+            replaced_uid,
+            outbound: handshake.outbound,
+            is_over_udp: handshake.is_over_udp,
+            dialled,
+            uid: handshake.our_conn_id ^ features.conn_id,
+            established: false,
+            added_at: call.now,
+            released_at: None,
+            is_weave_net: features.dialect() == Dialect::WeaveNet,
+            reconciles,
+            heartbeat_at: call.now,
+            checksum: None,
+            queue: SendQueue::default(),
+            relays: TokenBucket::new(call.now),
+            paths_relays: TokenBucket::new(call.now),
+        }
+    }
+}
+
 impl Mesh {
     /// Returns the handshake feature that lists the connections which this host has lost. Without
     /// it, a peer cannot tell that its old connection is dead after NAT has given this host another
@@ -95,7 +137,8 @@ impl Mesh {
             && let Some(target) = handshake.dialled
         {
             self.udp.dial_ended(target);
-            // TCP may be dialling the same address.
+            // Don't record the result for the TCP target, which may be dialling the same address
+            // right now.
             dialled = None;
         }
 
@@ -151,7 +194,7 @@ impl Mesh {
             || self.address_book.may_dial(theirs.name);
         let known = self.peers.get(theirs.name).is_some();
         if !known && !may_be_unknown {
-            // Another cluster may use the address by now.
+            // Forget the address, because it may belong to another cluster by now.
             if let Some(target) = dialled {
                 self.address_book.remove_address(target);
             }
@@ -182,28 +225,7 @@ impl Mesh {
         }
 
         let multiple = ConnectionRefusal::Multiple(full_name, self.peers.full_name(own));
-        let uid = handshake.our_conn_id ^ theirs.conn_id;
-        if let Some((old_conn, old)) = self.connections.with_peer(theirs.name) {
-            // A dead connection always loses. Otherwise TCP wins, and then the lower connection
-            // UID.
-            let mut lost = theirs
-                .extra
-                .get(FEATURE_LOST)
-                .into_iter()
-                .flat_map(|uids| uids.split(' '));
-            let is_dead = old.remote_uid != theirs.uid
-                || lost.any(|uid| u64::from_str_radix(uid, 16) == Ok(old.uid));
-
-            let order = (handshake.is_over_udp, uid).cmp(&(old.is_over_udp, old.uid));
-            let loses = order.is_gt() && !is_dead;
-            let wins = order.is_lt() || is_dead;
-            if !loses {
-                self.close(call, old_conn, multiple.to_error());
-            }
-            if !wins {
-                return Err(multiple);
-            }
-        }
+        self.break_tie(call, handshake, multiple)?;
 
         self.make_room(call, handshake)?;
         if self.peers.get(theirs.name).is_none() && self.peers.is_full() {
@@ -213,22 +235,60 @@ impl Mesh {
         Ok(())
     }
 
-    /// Returns whether the remote has the name of another neighbour that is alive. A restarted peer
-    /// also finds its name in use, by the leftover connection of its earlier process. But both
-    /// processes then have the same instance number, and the earlier one never connects again.
+    /// Decides between a new connection and an existing one to the same peer. Closes the existing
+    /// one unless it wins, and fails with `multiple` unless the new one wins.
+    fn break_tie(
+        &mut self,
+        call: &mut MeshCall<'_>,
+        handshake: &CompletedHandshake,
+        multiple: ConnectionRefusal,
+    ) -> Result<(), ConnectionRefusal> {
+        let theirs = &handshake.features;
+        let uid = handshake.our_conn_id ^ theirs.conn_id;
+        let Some((old_conn, old)) = self.connections.with_peer(theirs.name) else {
+            return Ok(());
+        };
+
+        // A dead connection always loses. Otherwise TCP wins, and then the lower connection UID.
+        let mut lost = theirs
+            .extra
+            .get(FEATURE_LOST)
+            .into_iter()
+            .flat_map(|uids| uids.split(' '));
+        let is_dead = old.remote_uid != theirs.uid
+            || lost.any(|uid| u64::from_str_radix(uid, 16) == Ok(old.uid));
+
+        let order = (handshake.is_over_udp, uid).cmp(&(old.is_over_udp, old.uid));
+        let loses = order.is_gt() && !is_dead;
+        let wins = order.is_lt() || is_dead;
+        if !loses {
+            self.close(call, old_conn, multiple.to_error());
+        }
+        if !wins {
+            return Err(multiple);
+        }
+
+        Ok(())
+    }
+
+    /// Returns whether the remote has the same name as another live neighbour. A restarted peer
+    /// also finds its name in use, by the leftover connection of its earlier process, but that is
+    /// not a collision. It is recognised by an equal instance number, as long as the earlier
+    /// process does not connect again.
     fn is_contested(&self, handshake: &CompletedHandshake) -> bool {
         let theirs = &handshake.features;
         let Some((_, old)) = self.connections.with_peer(theirs.name) else {
             return false;
         };
-        let (Some(held), Some(new)) = (old.claim, PeerNameClaim::from_features(theirs)) else {
+        let (Some(existing), Some(new)) = (old.claim, PeerNameClaim::from_features(theirs)) else {
             return false;
         };
-        held.uid != new.uid && (held.instance != new.instance || old.replaced_uid == Some(new.uid))
+        existing.uid != new.uid
+            && (existing.instance != new.instance || old.replaced_uid == Some(new.uid))
     }
 
-    /// Tells both peers with the same name about each other, so that both come to the same decision
-    /// (see `name_claim`). The first one stays connected until then.
+    /// Tells two peers with the same name about each other, so that both agree on which one must
+    /// give it up (see `name_claim`). The existing connection stays open in the meantime.
     fn report_collision(&mut self, now: Now, handshake: &CompletedHandshake) {
         let theirs = &handshake.features;
         let nickname = self.peers.get(theirs.name).map(|p| p.nickname.clone());
@@ -236,16 +296,16 @@ impl Mesh {
             return;
         };
 
-        // The claim sent at the start of the connection is out of date: the peer belongs to this
-        // cluster by now.
-        let held = old.claim.map(|claim| PeerNameClaim {
+        // The existing peer sent its claim before it was connected. Update the claim, because that
+        // peer is now a member of this cluster.
+        let existing = old.claim.map(|claim| PeerNameClaim {
             standing: claim.standing.min(ClusterStanding::Member(old.since)),
             ..claim
         });
 
         let new = PeerNameClaim::from_features(theirs);
-        let newcomer_yields = new.is_some_and(|new| new.yields_to(held.as_ref()));
-        let first = held.map(|claim| NameClaimant {
+        let newcomer_yields = new.is_some_and(|new| new.yields_to(existing.as_ref()));
+        let first = existing.map(|claim| NameClaimant {
             yields: newcomer_yields,
             alive: old.contested_at.is_some_and(|at| old.last_received > at),
             name: theirs.name,
@@ -254,7 +314,7 @@ impl Mesh {
             claim,
         });
         let second = new.map(|claim| NameClaimant {
-            yields: held.is_some_and(|held| held.yields_to(Some(&claim))),
+            yields: existing.is_some_and(|existing| existing.yields_to(Some(&claim))),
             alive: true,
             name: theirs.name,
             nickname: theirs.nickname.clone(),
@@ -273,8 +333,9 @@ impl Mesh {
         }
     }
 
-    /// Returns the address at which the remote end of a connection presumably listens. Only a peer
-    /// that was dialled has shown its port.
+    /// Returns the address at which the remote end of a connection presumably listens. The port is
+    /// known only if this host dialled. Otherwise the remote is assumed to use the same port as
+    /// this host.
     pub(super) fn listen_address(&self, remote: SocketAddr, outbound: bool) -> SocketAddr {
         let port = if outbound {
             remote.port()
@@ -317,102 +378,29 @@ impl Mesh {
         replaced_uid: Option<u64>,
     ) {
         let CompletedHandshake { conn, outbound, .. } = handshake;
-        let features = handshake.features;
-        let remote = features.name;
-        let remote_addr = targets::canonical(handshake.remote);
-        let listen_addr = self.listen_address(remote_addr, outbound);
-        let requested = dialled.is_some_and(|target| self.targets.is_direct(target));
-        let nickname = &features.nickname;
-        let is_over_udp = handshake.is_over_udp;
+        let remote = handshake.features.name;
+        let remote_uid = handshake.features.uid;
 
-        if is_over_udp {
-            // The address is of no use to TCP, but `forget` and `rmpeer` need an entry for the
-            // peer.
-            self.update_address_book(call.unix_now);
-        } else {
-            self.address_book.record_connection(
-                remote,
-                nickname,
-                listen_addr,
-                requested,
-                call.unix_now,
-            );
-            if let Some(target) = dialled {
-                self.address_book.record_dialled(remote, target);
-            }
-        }
+        self.record_in_address_book(call.unix_now, &handshake, dialled);
+        self.add_to_topology(call.now, &handshake.features);
 
-        let known = self.peers.len();
-        // A peer inserted just now has the same UID, but no route leads to it yet.
-        let record = PeerSummary::unpublished(remote, nickname, features.uid, features.short_id);
-        let effect = self.peers.add_connected(record);
-        if self.peers.len() > known {
-            self.lifecycle.grew_at = Some(call.now);
-        }
-        let near = self.peers.set_neighbour(remote, true);
-        self.short_ids_changed(call.now, effect.as_slice());
-        self.short_ids_changed(call.now, &[near]);
-
-        let restarted = self
-            .peers
-            .get(remote)
-            .is_some_and(|p| p.uid != features.uid);
+        let restarted = self.peers.get(remote).is_some_and(|p| p.uid != remote_uid);
+        // A peer that was added to the topology just now does not count as restarted, but has no
+        // route yet.
         let unreached = self.routes.next_hop(remote, Edges::Established).is_none();
-        let uid = handshake.our_conn_id ^ features.conn_id;
-        let unix = u64::try_from(call.unix_now).unwrap_or_default();
-        let reconciles = features
-            .extra
-            .get(FEATURE)
-            .is_some_and(|f| f == FEATURE_VALUE);
 
-        let mut connection = MeshConnection {
-            remote,
-            remote_addr,
-            remote_uid: features.uid,
-            claim: PeerNameClaim::from_features(&features),
-            since: unix,
-            last_received: call.now,
-            contested_at: None,
-            replaced_uid,
-            outbound,
-            is_over_udp,
-            dialled,
-            uid,
-            established: false,
-            added_at: call.now,
-            released_at: None,
-            is_weave_net: features.dialect() == Dialect::WeaveNet,
-            reconciles,
-            heartbeat_at: call.now,
-            checksum: None,
-            queue: SendQueue::default(),
-            relays: TokenBucket::new(call.now),
-            paths_relays: TokenBucket::new(call.now),
-        };
+        let mut connection =
+            MeshConnection::from_handshake(call, &handshake, dialled, replaced_uid);
+        let uid = connection.uid;
+        let reconciles = connection.reconciles;
         connection.start_heartbeats(call.now);
         self.connections.insert(conn, connection);
-
-        let on_demand = self.peers.is_partial() && self.neighbours.needed.contains(&remote);
-        self.peers.change_own(|own| {
-            own.connections.push(ConnectionSummary {
-                name: remote,
-                remote_addr: if is_over_udp {
-                    TOPOLOGY_ADDRESS.to_owned()
-                } else {
-                    // The zone of a link-local address means nothing on other hosts.
-                    SocketAddr::new(remote_addr.ip(), remote_addr.port()).to_string()
-                },
-                // Weave Net dials the address of an outbound connection without parsing it.
-                outbound: outbound && !is_over_udp,
-                established: false,
-                on_demand,
-            });
-        });
+        self.publish_connection(&handshake);
 
         self.out.push(MeshOutput::Added {
             conn,
             conn_uid: uid,
-            features: Box::new(features),
+            features: Box::new(handshake.features),
             outbound,
         });
 
@@ -424,6 +412,76 @@ impl Mesh {
 
         self.topology_changed(call.now);
         self.schedule_update(call.now, Some(remote));
+    }
+
+    /// Remembers the address of a newly connected peer.
+    fn record_in_address_book(
+        &mut self,
+        unix_now: i64,
+        handshake: &CompletedHandshake,
+        dialled: Option<SocketAddr>,
+    ) {
+        if handshake.is_over_udp {
+            // A UDP address cannot be dialled over TCP, but `forget` and `rmpeer` still need an
+            // entry for the peer.
+            self.update_address_book(unix_now);
+            return;
+        }
+
+        let remote = handshake.features.name;
+        let nickname = &handshake.features.nickname;
+        let listen_addr =
+            self.listen_address(targets::canonical(handshake.remote), handshake.outbound);
+        let requested = dialled.is_some_and(|target| self.targets.is_direct(target));
+
+        self.address_book
+            .record_connection(remote, nickname, listen_addr, requested, unix_now);
+        if let Some(target) = dialled {
+            self.address_book.record_dialled(remote, target);
+        }
+    }
+
+    /// Adds a newly connected peer to the topology, and marks it as a neighbour.
+    fn add_to_topology(&mut self, now: Now, features: &PeerFeatures) {
+        let known = self.peers.len();
+        let record = PeerSummary::unpublished(
+            features.name,
+            &features.nickname,
+            features.uid,
+            features.short_id,
+        );
+        let effect = self.peers.add_connected(record);
+        if self.peers.len() > known {
+            self.lifecycle.grew_at = Some(now);
+        }
+
+        let near = self.peers.set_neighbour(features.name, true);
+        self.short_ids_changed(now, effect.as_slice());
+        self.short_ids_changed(now, &[near]);
+    }
+
+    /// Lists a new connection in this peer's own topology record.
+    fn publish_connection(&mut self, handshake: &CompletedHandshake) {
+        let remote = handshake.features.name;
+        let remote_addr = targets::canonical(handshake.remote);
+        let on_demand = self.peers.is_partial() && self.neighbours.needed.contains(&remote);
+
+        self.peers.change_own(|own| {
+            own.connections.push(ConnectionSummary {
+                name: remote,
+                remote_addr: if handshake.is_over_udp {
+                    TOPOLOGY_ADDRESS.to_owned()
+                } else {
+                    // Drop the zone of a link-local address, which means nothing on other hosts.
+                    SocketAddr::new(remote_addr.ip(), remote_addr.port()).to_string()
+                },
+                // Report a UDP connection as inbound, because Weave Net would dial the placeholder
+                // address of an outbound one.
+                outbound: handshake.outbound && !handshake.is_over_udp,
+                established: false,
+                on_demand,
+            });
+        });
     }
 
     /// Sends the full state of all channels to a neighbour that may know nothing (wire.md 2.10).
@@ -476,8 +534,8 @@ impl Mesh {
         };
 
         connection.established = true;
-        // Membership begins only now, because a neighbour may still refuse a connection that was
-        // added here.
+        // Count this host as a cluster member only once a connection is established. Until then,
+        // the neighbour may still refuse it.
         let unix = u64::try_from(call.unix_now).unwrap_or_default();
         self.lifecycle.member_since.get_or_insert(unix);
 
@@ -548,8 +606,9 @@ impl Mesh {
         self.collect_garbage(call);
         self.topology_changed(call.now);
         if connection.is_over_udp || is_released {
-            // The messages that repair the path need the relay at once, and a release must not
-            // interrupt relaying.
+            // Recalculate routes without the usual delay. The messages that repair a UDP path need
+            // a relay immediately, and closing an unneeded connection must not interrupt relayed
+            // traffic.
             self.timers.routes = Some(call.now);
         }
 
@@ -608,8 +667,8 @@ impl Mesh {
             .absent_addresses(|name| self.peers.get(name).is_some())
     }
 
-    /// Removes peers, given as in `weave connect`, from the peers to be dialled, including
-    /// remembered ones.
+    /// Stops dialling the remembered peers at the given addresses, which are written as for `weave
+    /// connect`.
     pub(super) fn forget_peers(&mut self, texts: &[String]) {
         for text in texts {
             let given = text

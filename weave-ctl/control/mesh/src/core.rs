@@ -53,15 +53,15 @@ pub(crate) const GOSSIP_INTERVAL: Duration = Duration::from_secs(30);
 pub(crate) const UPDATE_DELAY: Duration = Duration::from_secs(1);
 /// Delay between an applied update and the removal of unreachable peers (wire.md 4.2.6).
 pub(crate) const GARBAGE_DELAY: Duration = Duration::from_secs(1);
-/// Delay of a topology update per known peer: in a small mesh there is little to collect into one
-/// update.
+/// Delay of a topology update per known peer. A small mesh has few changes to batch, so it waits
+/// less.
 const UPDATE_DELAY_PER_PEER: Duration = Duration::from_millis(10);
 /// Delay between the first topology change and the recalculation of routes (wire.md 4.4) and dial
 /// targets.
 pub(crate) const ROUTES_DELAY: Duration = Duration::from_millis(100);
-/// Delay for each peer, in meshes where that is longer.
+/// Delay of the route recalculation per known peer. Applies when the total exceeds `ROUTES_DELAY`.
 const ROUTES_DELAY_PER_PEER: Duration = Duration::from_millis(6);
-/// Longest delay of the recalculation.
+/// Upper limit for the delay of the route recalculation.
 const MAX_ROUTES_DELAY: Duration = Duration::from_secs(1);
 
 /// Minimum time between two changes of the local short ID while this peer still owns its current
@@ -79,8 +79,8 @@ pub(super) struct MeshTimers {
     pub(super) routes: Option<Now>,
     pub(super) dial: Option<Now>,
     pub(super) prune: Option<Now>,
-    /// Earliest deadline of any connection or target, so that a message need not look at all of
-    /// them.
+    /// Earliest deadline of any connection or dial target. Cached, so that handling a message does
+    /// not have to scan them all.
     pub(super) scan: Option<Now>,
 }
 
@@ -127,7 +127,8 @@ pub(super) struct MeshStatistics {
     pub(super) traffic: ChannelCounters,
 }
 
-/// Mesh of one peer.
+/// One peer's view of the mesh: its connections, the topology, the routes, and the gossip in
+/// transit.
 pub struct Mesh {
     pub(super) config: Config,
     pub(super) rng: SmallRng,
@@ -212,8 +213,8 @@ impl Mesh {
         self.peers.change_own(|own| own.version = unix_ms);
     }
 
-    /// Restores the peers known from an earlier run. They are dialled while the topology lacks
-    /// them.
+    /// Restores the peers known from an earlier run. They are dialled while they are missing from
+    /// the topology.
     pub fn restore_known_peers(&mut self, peers: Vec<KnownPeer>) {
         self.address_book = AddressBook::restore(peers);
         self.timers.dial = Some(Now::ZERO);
@@ -273,15 +274,7 @@ impl Mesh {
                 }
                 self.connect(call.now, peers);
             }
-            MeshInput::ConnectByName { names } => {
-                for name in names {
-                    if let Some(addr) = self.targets.address_of(&name) {
-                        self.address_book.allow_dialling(addr.ip());
-                    }
-                    self.targets.connect_by_name(call.now, name);
-                }
-                self.timers.dial = Some(call.now);
-            }
+            MeshInput::ConnectByName { names } => self.connect_by_names(call.now, names),
             MeshInput::Resolved(peer) if self.targets.unresolved.remove(&peer.text) => {
                 self.connect(call.now, vec![peer])
             }
@@ -298,12 +291,7 @@ impl Mesh {
                 self.timers.dial = Some(call.now);
             }
             MeshInput::OwnAddresses(own) => self.set_own_addresses(call.now, own),
-            MeshInput::NetworkChanged => {
-                self.dialling.taken.retain(|_, conn| conn.is_some());
-                self.targets.retry_soon(call.now);
-                self.neighbours.hurry(call.now);
-                self.timers.dial = Some(call.now);
-            }
+            MeshInput::NetworkChanged => self.on_network_changed(call.now),
             MeshInput::Forget { peers } => {
                 self.forget_peers(&peers);
                 self.targets.forget(&peers);
@@ -331,12 +319,36 @@ impl Mesh {
         }
     }
 
+    /// Adds peers that the user has given by host name. They are dialled once their names are
+    /// resolved.
+    fn connect_by_names(&mut self, now: Now, names: Vec<String>) {
+        for name in names {
+            if let Some(addr) = self.targets.address_of(&name) {
+                self.address_book.allow_dialling(addr.ip());
+            }
+            self.targets.connect_by_name(now, name);
+        }
+
+        self.timers.dial = Some(now);
+    }
+
+    /// Retries failed targets soon, because a change of this host's network may have made them
+    /// reachable.
+    fn on_network_changed(&mut self, now: Now) {
+        self.dialling.taken.retain(|_, conn| conn.is_some());
+        self.targets.retry_soon(now);
+        self.neighbours.hurry(now);
+        self.timers.dial = Some(now);
+    }
+
     fn connection_ids(&self) -> Vec<ConnId> {
         self.connections.iter().map(|(conn, _)| conn).collect()
     }
 
     fn set_keys(&mut self, call: &mut MeshCall<'_>, keys: Arc<dyn MemberKeys>) {
-        // Records from before the lock may have lost their signatures on the way through Weave Net.
+        // Sign and publish this peer's record again when the cluster starts to require host keys.
+        // Weave Net peers may have stripped the signature from the earlier record while relaying
+        // it.
         let must_sign = self.peers.keys().map(MemberKeys::is_locked) != Some(keys.is_locked());
         self.replays.retain(|peer| keys.is_member(peer));
 
@@ -482,8 +494,8 @@ impl Mesh {
     }
 
     /// Delay before routes are recalculated. Large meshes change more often, and each recalculation
-    /// costs more. Gossip waits as long, so the records that all peers change for a new one travel
-    /// together in a few messages.
+    /// costs more. Gossip is delayed by the same time, so that the many record changes caused by a
+    /// joining peer are batched into a few messages.
     pub(super) fn routes_delay(&self) -> Duration {
         let peers = u32::try_from(self.peers.len()).unwrap_or(u32::MAX);
         ROUTES_DELAY_PER_PEER
@@ -555,8 +567,8 @@ impl Mesh {
         let own = self.own().and_then(|own| own.short_id);
         let kept = own.is_some_and(|id| ids.owner(id) == Some(self.config.name));
 
-        // Frames are lost until all peers know the new ID, so other peers must not be able to
-        // provoke frequent changes.
+        // Rate-limit changes of the short ID. Each change drops frames until all peers know the new
+        // ID, so other peers must not be able to provoke changes frequently.
         let changed_at = self.lifecycle.short_id_changed_at;
         let again = changed_at.is_some_and(|at| now.saturating_sub(at) < SHORT_ID_CHANGE_INTERVAL);
         if kept && (again || ids.is_crowded()) {
@@ -565,8 +577,8 @@ impl Mesh {
 
         let derived = ids.pick_derived(self.config.name);
         let free = derived.or_else(|| ids.pick_free(&mut self.rng));
-        // Without a free ID, a duplicate works too: neighbours prefer the claims of their own
-        // neighbours.
+        // If no ID is free, share one with a peer that is not a neighbour. That works, because each
+        // peer resolves a duplicate ID in favour of its own neighbour.
         let id = if free.is_some() {
             free
         } else {

@@ -1,5 +1,8 @@
 //! Password, key exchange and encryption of the control connection (wire.md 2.3, 2.4).
 //!
+//! Each end generates a `KeyPair` per connection. The shared secret and the `Password` give the
+//! `SessionKey`, with which a `TcpCipher` encrypts the messages of one direction.
+//!
 //! Secrets are never printed and are wiped from memory when dropped.
 
 use std::convert::Infallible;
@@ -257,7 +260,7 @@ mod tests {
         "wombat".parse().unwrap()
     }
 
-    /// Test vectors of wire.md B.1.
+    /// Both ends derive the session key given in the test vectors of wire.md B.1.
     #[test]
     fn session_key() {
         let a = alice();
@@ -270,18 +273,20 @@ mod tests {
             b.public(),
             bytes("64b101b1d0be5a8704bd078f9895001fc03e8e9f9522f188dd128d9846d48466")
         );
+
         let session = bytes("571792dbfe9aa4f179b16d315ffec7ad5f7229afd4ddb2d80ccb5e5bd2e1b114");
         let derive = |ours: &KeyPair, theirs: &KeyPair, password: &Password| {
             *SessionKey::derive(ours, theirs.public(), password)
                 .unwrap()
                 .as_bytes()
         };
+
         assert_eq!(derive(&a, &b, &wombat()), session);
         assert_eq!(derive(&b, &a, &wombat()), session);
         assert_ne!(derive(&b, &a, &"Wombat".parse().unwrap()), session);
     }
 
-    /// Test vectors of wire.md B.1.
+    /// Encrypted heartbeats match the test vectors of wire.md B.1.
     #[test]
     fn sealed_heartbeats() {
         let key = SessionKey::derive(&alice(), bob().public(), &wombat()).unwrap();
@@ -314,6 +319,7 @@ mod tests {
         let mut sealer = TcpCipher::new(&key, true);
         let mut sealed = *b"a message";
         let tag = sealer.seal(&mut sealed).unwrap();
+
         let mut opener = TcpCipher::new(&key, true);
         for bit in 0..8 * (TAG + sealed.len()) {
             let mut all = [tag.as_slice(), &sealed].concat();
@@ -323,7 +329,8 @@ mod tests {
             assert_eq!(opener.open(tag, message), Err(Undecryptable));
             assert_eq!(message, before);
         }
-        // A reflected message, and a message with another key.
+
+        // Decryption also fails for a message reflected back to its sender, and with another key.
         assert_eq!(
             TcpCipher::new(&key, false).open(&tag, &mut sealed),
             Err(Undecryptable)
@@ -333,7 +340,8 @@ mod tests {
             TcpCipher::new(&other, true).open(&tag, &mut sealed),
             Err(Undecryptable)
         );
-        // Failed attempts do not count; a replayed message is refused.
+
+        // Failed attempts do not advance the counter, and a replayed message is refused.
         let replay = sealed;
         opener.open(&tag, &mut sealed).unwrap();
         assert_eq!(&sealed, b"a message");
@@ -350,13 +358,14 @@ mod tests {
         let mut sealer = last();
         let mut opener = last();
         let mut message = [1, 2, 3];
+
         let tag = sealer.seal(&mut message).unwrap();
         assert_eq!(sealer.seal(&mut [4]), Err(NoncesExhausted));
         opener.open(&tag, &mut message.clone()).unwrap();
         assert_eq!(opener.open(&tag, &mut message), Err(Undecryptable));
     }
 
-    /// All points whose order divides 8, including non-canonical encodings.
+    /// Key derivation rejects all points whose order divides 8, including non-canonical encodings.
     #[test]
     fn keys_of_low_order() {
         for hex in [

@@ -4,8 +4,9 @@
 //! there, the peer's *alternatives* are tried one by one, until it is connected.
 //!
 //! Lost peers are also *polled* at a constant rate, with a single SYN, so that a long partition
-//! heals as fast as a short one. Waiting traffic would be no substitute: it may wait on the side
-//! that cannot dial, or for a name that has expired.
+//! heals as fast as a short one. Dialling only when traffic is waiting would not be enough: the
+//! traffic may be on the side that cannot dial, or may never start because the DNS name has
+//! expired.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -23,15 +24,17 @@ use super::reconcile::Checksum;
 use super::targets::{DialEffort, MAX_DISCOVERED, OpenConnection};
 use super::token_bucket::{RefillRate, TokenBucket};
 
-/// Time that an attempt gets before the peer's next address is dialled as well. It covers a
-/// handshake, because two connections to one peer displace each other.
+/// How long to wait for an attempt before also dialling the peer's next address. It is long enough
+/// for a handshake, because a second connection to the same peer would displace the first.
 const HEAD_START: Duration = Duration::from_secs(1);
-/// Limit of attempts at alternatives, which anybody may have invented.
+/// Rate limit for dialling alternative addresses. They come from gossip, so any peer could have
+/// made them up.
 const ALTERNATIVE_RATE: RefillRate = RefillRate {
     burst: 32,
     every: Duration::from_secs(1),
 };
-/// One in this many rounds through the alternatives waits long enough for a slow or lossy path.
+/// Every this many rounds through a peer's alternative addresses, the attempts use the full
+/// timeout, so that a slow or lossy path also gets a chance.
 const FULL_ROUND_EVERY: u32 = 4;
 /// Interval at which lost peers are polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(6);
@@ -48,17 +51,19 @@ struct DialRound {
     repeats: u32,
 }
 
-/// State of dialling beyond the schedules of the targets.
+/// State for dialling alternative addresses and polling lost peers. The retry schedule of each
+/// peer's first address is in `DialTargets`.
 #[derive(Debug, Default)]
 pub(super) struct DialState {
     rounds: BTreeMap<PeerName, DialRound>,
     alternatives: TokenBucket,
     /// Time before which the rate limit allows no alternative.
     paused_until: Now,
-    /// Addresses that lead to the neighbour on a connection, or (`None`) to this peer itself.
+    /// Addresses that are not worth dialling, because they lead to an existing connection's peer,
+    /// or (`None`) back to this host.
     pub(super) taken: BTreeMap<SocketAddr, Option<ConnId>>,
-    /// Targets at which other peers are connected. Unlike a failed guess, a failure there is worth
-    /// showing.
+    /// Dial targets that other peers report being connected to. A failure to reach one of these is
+    /// shown to the user, unlike a failure at a guessed address.
     pub(super) reported: BTreeSet<SocketAddr>,
     /// Checksum of the topology when the address book was last brought up to date.
     pub(super) remembered_topology: Option<Checksum>,
@@ -115,8 +120,8 @@ impl Mesh {
             reported = self.reported_addresses(&ports);
         }
 
-        // A large topology is copied only with the periodic gossip, once the book has a first few
-        // peers.
+        // Copying a large topology to the address book is expensive. Once the book has a few peers,
+        // leave that to the periodic gossip timer.
         if !self.peers.is_partial() || self.address_book.names().len() < MAX_NEIGHBOURS {
             self.remember_addresses(&reported, &ports, call.unix_now);
         }
@@ -133,7 +138,7 @@ impl Mesh {
         }
         remembered.retain(|address| !discovered.contains(address));
 
-        // A partial mesh merely tries the peers that no traffic needs.
+        // In a partial mesh, a failure is worth reporting only for peers that traffic needs.
         reported
             .retain(|peer, _| !self.peers.is_partial() || self.neighbours.needed.contains(peer));
         let reported = reported.into_values().flatten();
@@ -182,7 +187,8 @@ impl Mesh {
                 !in_use.contains(address) || reported.is_some_and(|all| all.contains(address))
             });
             addresses.retain(|address| !self.dialling.taken.contains_key(address));
-            // Zones are not remembered, as interfaces have other indexes after a reboot.
+            // Skip link-local addresses. They need an interface index, which is not remembered
+            // because it can change after a reboot.
             addresses.retain(|address| {
                 !is_link_local(address.ip()) && self.targets.has_family_of(*address, links)
             });
@@ -210,22 +216,22 @@ impl Mesh {
                 .untried
                 .retain(|address| alternatives.contains(address));
 
-            let has_news = alternatives
+            let has_new_address = alternatives
                 .iter()
                 .any(|address| !round.addresses.contains(address));
             let is_dialled = dialled.contains(target);
-            if is_dialled || (has_news && self.targets.is_silent(*target)) {
+            if is_dialled || (has_new_address && self.targets.is_silent(*target)) {
                 if round.untried.is_empty() {
                     round.next_at = now + HEAD_START;
                 }
-                // An unfinished round goes on first, or frequent retries would never get to the
-                // last address.
+                // Append to an unfinished round instead of restarting it. Otherwise frequent
+                // retries would never reach the last address.
                 for address in alternatives {
                     if !round.untried.contains(address) {
                         round.untried.push_back(*address);
                     }
                 }
-                round.repeats = if has_news {
+                round.repeats = if has_new_address {
                     0
                 } else {
                     round.repeats.wrapping_add(1)
@@ -251,7 +257,8 @@ impl Mesh {
                 continue;
             }
 
-            // A target has a schedule of its own.
+            // Skip addresses that are dial targets themselves, because those have their own retry
+            // schedule.
             round
                 .untried
                 .retain(|address| !self.targets.contains(*address));
@@ -275,9 +282,9 @@ impl Mesh {
         }
     }
 
-    /// Polls the peer that was lost last, and one of the others in turn. Only addresses at which
-    /// this host has reached a peer count: each lost connection has one end with such an address,
-    /// and nobody polls a host behind NAT.
+    /// Polls the most recently lost peer, and one of the other lost peers in rotation. Polls only
+    /// addresses that this host has dialled successfully before. One end of every lost connection
+    /// has such an address, and no polls are wasted on hosts behind NAT.
     fn poll_lost_peers(&mut self, now: Now, lost: &[PeerName]) {
         let mut addresses: Vec<_> = lost
             .iter()

@@ -1,4 +1,7 @@
 //! Inputs, outputs and counters of the mesh.
+//!
+//! The *driver* is the code that does the mesh's I/O. It reports events as `MeshInput`, and carries
+//! out each `MeshOutput` that it gets back. A *direct peer* is one that the user has named.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -127,15 +130,15 @@ pub enum MeshInput {
     /// Message for the remote: data of an overlay (wire.md 7.4), or the proof of a password or of a
     /// host key.
     Send { conn: ConnId, message: MeshMessage },
-    /// Peers that are kept out of the topology from now on, in place of the earlier ones. Their
-    /// addresses are forgotten.
+    /// Replaces the set of peers that are excluded from the topology. Their addresses are
+    /// forgotten.
     Exclude(BTreeSet<PeerName>),
-    /// Peers that [`Self::Keys`] no longer has as members, and that are not to be dialled.
+    /// Stops dialling these peers, because they are no longer members according to [`Self::Keys`].
     ForgetAddresses(BTreeSet<PeerName>),
-    /// This host has got a key, or the members have changed.
+    /// This host has received a key, or the members have changed.
     Keys(std::sync::Arc<dyn crate::signing::MemberKeys>),
-    /// Compares all channels with all neighbours now, because records that were refused may be
-    /// welcome.
+    /// Compares all channels with all neighbours now, to fetch records that were refused earlier
+    /// but may be acceptable now.
     Reconcile,
     /// Closes all connections and stops dialling.
     Shutdown,
@@ -149,7 +152,8 @@ pub enum MeshOutput {
     Dial { target: SocketAddr },
     /// Dial over UDP; answered by exactly one `HandshakeDone` or `UdpDialFailed` with this target.
     DialUdp { target: SocketAddr },
-    /// Send a datagram with a low TTL, which only opens this host's NAT.
+    /// Send a datagram with a low TTL. It opens a mapping in this host's NAT without reaching the
+    /// target.
     OpenUdp { target: SocketAddr },
     /// Resolve a direct peer's name; answered by `Resolved` or `ResolveFailed`.
     Resolve {

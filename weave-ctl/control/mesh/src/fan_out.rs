@@ -7,8 +7,9 @@ use super::core::{Mesh, MeshCall};
 use super::gossip::TOPOLOGY;
 
 impl Mesh {
-    /// Chooses random neighbours, and all weave peers with so few connections that random choices
-    /// would often miss them, such as the hosts behind NAT around one public host.
+    /// Chooses the neighbours to which new gossip is forwarded: a random selection, plus every
+    /// weave peer with few connections. Random choices would often miss such peers, for example
+    /// hosts behind NAT that are connected only to one public host.
     pub(super) fn neighbours_for_news(&mut self, except: PeerName) -> Vec<PeerName> {
         let mut chosen = self.random_neighbours(except);
         let few = self.fan_out();
@@ -27,8 +28,8 @@ impl Mesh {
         chosen
     }
 
-    /// Chooses random neighbours for the periodic gossip of a channel. One whose latest checksum
-    /// equals the local one needs no digest, and the channel is told that it agrees.
+    /// Chooses random neighbours for the periodic gossip of a channel. A neighbour whose latest
+    /// checksum equals the local one is left out, and is reported to the channel as up to date.
     pub(super) fn neighbours_to_compare(
         &mut self,
         call: &mut MeshCall<'_>,

@@ -1,8 +1,8 @@
-//! Spread of changed records in a partial mesh (wire.md 5.5).
+//! Flooding of changed records in a partial mesh (wire.md 5.5).
 //!
-//! A peer has few neighbours there, so it announces each change to all of them, and they request
-//! what they lack. Unlike a broadcast tree, that needs no routes, and loses nothing while the
-//! topology changes.
+//! In a partial mesh a peer has few neighbours, so it announces each change to all of them, and
+//! they request the records that they are missing. Unlike a broadcast tree, flooding needs no
+//! routes, and loses no updates while the topology changes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,13 +14,14 @@ use super::ConnId;
 use super::core::Mesh;
 use super::queue::QueueItem;
 
-/// Shortest time between two rounds of announcements. Changes that come faster travel together.
+/// Shortest time between two rounds of announcements. Changes within this time are batched.
 const INTERVAL: Duration = Duration::from_millis(150);
 
 /// Changes that wait to be announced.
 #[derive(Debug, Default)]
 pub(super) struct FloodQueue {
-    /// Keys by channel, each with the connection on which its record has arrived.
+    /// Keys of the changed records by channel, each with the connection on which the record
+    /// arrived.
     changes: BTreeMap<Arc<str>, BTreeMap<u64, Option<ConnId>>>,
     paused_until: Now,
 }
@@ -37,7 +38,7 @@ impl Mesh {
         self.peers.is_partial() && self.connections.values().all(|c| c.reconciles)
     }
 
-    /// Floods an item that consists of changed records. Returns false for any other.
+    /// Floods an item that consists of changed records. Returns false for any other kind of item.
     pub(super) fn flood_item(&mut self, channel: &Arc<str>, item: &QueueItem) -> bool {
         match item {
             QueueItem::Peers(names) => {
@@ -81,9 +82,9 @@ impl Mesh {
 
         for (channel, keys) in std::mem::take(&mut self.flooding.changes) {
             for &conn in &conns {
-                let news = keys.iter().filter(|(_, from)| **from != Some(conn));
+                let changed = keys.iter().filter(|(_, from)| **from != Some(conn));
                 self.queue_reconcile(conn, &channel, |pending| {
-                    pending.announce = news.map(|(key, _)| (*key, None)).collect();
+                    pending.announce = changed.map(|(key, _)| (*key, None)).collect();
                 });
             }
         }

@@ -26,7 +26,8 @@ use super::token_bucket::{PATHS_RELAY_RATE, RELAY_RATE};
 
 /// Name of the channel that carries the topology.
 pub const TOPOLOGY: &str = "topology";
-/// Maximum size of the gossip that waits for new routes, in bytes; each item counts for at least 1024.
+/// Maximum size of the gossip that waits for new routes, in bytes; each item counts for at least
+/// 1024.
 const MAX_PENDING: usize = 16 << 20;
 
 /// Forwarding rule of a gossip item.
@@ -66,7 +67,7 @@ impl PendingGossip {
         item: QueueItem,
         channels: &mut dyn Channels,
     ) -> bool {
-        self.bytes += item.relayed().1.max(1024);
+        self.bytes += item.relayed().bytes.max(1024);
         let item = match self.items.remove(&key) {
             Some(old) => old.merge(item, channels.get(&key.0)),
             None => item,
@@ -76,10 +77,18 @@ impl PendingGossip {
     }
 }
 
+/// Unicast that a channel has sent, and that is not queued yet.
+struct OutgoingUnicast {
+    /// Connection to the next hop.
+    conn: ConnId,
+    to: PeerName,
+    payload: Vec<u8>,
+}
+
 /// Messages that a channel has sent during one call.
 #[derive(Default)]
 struct ChannelOutbox {
-    unicasts: Vec<(ConnId, PeerName, Vec<u8>)>,
+    unicasts: Vec<OutgoingUnicast>,
     broadcasts: Vec<GossipData>,
     gossip: Vec<GossipData>,
 }
@@ -132,7 +141,9 @@ impl ChannelContext for MeshContext<'_> {
 
     fn unicast(&mut self, to: PeerName, payload: Vec<u8>) -> Result<(), UnicastError> {
         let conn = self.mesh.unicast_connection(to)?;
-        self.sent.unicasts.push((conn, to, payload));
+        self.sent
+            .unicasts
+            .push(OutgoingUnicast { conn, to, payload });
         Ok(())
     }
 
@@ -191,7 +202,7 @@ impl Mesh {
     }
 
     fn send_for(&mut self, call: &mut MeshCall<'_>, channel: &str, sent: ChannelOutbox) {
-        for (conn, to, payload) in sent.unicasts {
+        for OutgoingUnicast { conn, to, payload } in sent.unicasts {
             self.statistics.traffic.unicast(channel, payload.len());
             let envelope = GossipEnvelope {
                 channel: channel.to_owned(),
@@ -265,7 +276,7 @@ impl Mesh {
         self.statistics.traffic.count_received(&message);
 
         let verdict = match message {
-            // The driver handles the proofs of neighbours.
+            // Nothing to do here: the driver checks password and key proofs itself.
             MeshMessage::Heartbeat | MeshMessage::Password(_) | MeshMessage::Key(_) => Ok(()),
             MeshMessage::Checksum { clock, checksum } => {
                 self.on_checksum(call, conn, clock, checksum);
@@ -276,11 +287,7 @@ impl Mesh {
                 Ok(())
             }
             MeshMessage::NameTaken(holder) => {
-                // A heartbeat proves to the neighbour that this process is alive.
-                if let Some(connection) = self.connections.get_mut(conn) {
-                    connection.heartbeat_at = call.now;
-                    self.timers.scan = Some(call.now);
-                }
+                self.send_heartbeat_now(call.now, conn);
                 self.on_collision_report(call.now, *holder);
                 Ok(())
             }
@@ -318,6 +325,15 @@ impl Mesh {
         call.sender = None;
         if let Err(RejectedMessage(reason)) = verdict {
             self.to_close.push((conn, reason));
+        }
+    }
+
+    /// Makes the next heartbeat on `conn` due immediately. In a name collision, this proves to the
+    /// neighbour that this process is alive.
+    fn send_heartbeat_now(&mut self, now: Now, conn: ConnId) {
+        if let Some(connection) = self.connections.get_mut(conn) {
+            connection.heartbeat_at = now;
+            self.timers.scan = Some(now);
         }
     }
 
@@ -446,8 +462,8 @@ impl Mesh {
         }
 
         if channel == TOPOLOGY {
-            // No peer sends topology unicasts, and the neighbour that relayed this one is not to
-            // blame.
+            // The topology channel has no unicasts. Skip the message but keep the connection,
+            // because the neighbour may only have relayed it.
             self.skip_topology(format_args!(
                 "a unicast of {} bytes from {source}",
                 payload.len()
@@ -461,9 +477,9 @@ impl Mesh {
         .unwrap_or(Ok(()))
     }
 
-    /// Returns whether a unicast of this size, in bytes, fits the share of the queue that relayed
-    /// messages have. A sender of many that may get lost asks first, because a full queue closes
-    /// its connection.
+    /// Returns whether a unicast of `bytes` bytes to `to` fits into the part of the send queue that
+    /// is set aside for relayed messages. Callers that send many expendable messages should check
+    /// this first, because a queue that overflows closes its connection.
     #[must_use]
     pub fn has_room_for_unicast(&self, to: PeerName, bytes: usize) -> bool {
         self.unicast_connection(to)
@@ -562,7 +578,8 @@ impl Mesh {
                 "overtaking a record of this peer that it has not made"
             );
             self.peers.change_own(|own| own.version = version);
-            // Delayed, because a live clone publishes a newer record in turn.
+            // Publish the new version after a delay. A live clone of this peer would answer with a
+            // newer record, and the two would otherwise race.
             self.timers.update.get_or_insert(now + UPDATE_DELAY);
             if uid != self.config.uid {
                 self.on_foreign_record(now, uid);
@@ -645,8 +662,9 @@ impl Mesh {
             return;
         }
 
-        // After a peer has joined, news of the topology comes from all neighbours. It goes on to
-        // one choice of neighbours, and not to another choice for each sender.
+        // When a peer joins, topology updates arrive from all neighbours. Merge them under one
+        // forwarding rule, so that they go to a single random set of neighbours instead of one set
+        // per sender.
         let relay = match relay {
             RelayRule::Gossip { .. }
                 if *channel == *TOPOLOGY && self.pending_gossip.has_gossip(&channel) =>

@@ -15,8 +15,8 @@ use super::gob::{Decoder, GobError, encode_strings};
 pub const CLASSIC: u8 = 2;
 /// Protocol version with host keys (wire.md 13.3).
 pub const KEYS: u8 = 3;
-/// Version in the header of a connection that carries frames (wire.md 14.1). No listener announces
-/// it.
+/// Version number in the header of a connection that carries data frames instead of gossip (wire.md
+/// 14.1). Only the dialling side sends it.
 pub const STREAM: u8 = 0xf0;
 
 /// Returns the header that both sides send first: protocol name, lowest and highest version.
@@ -81,7 +81,8 @@ pub enum HeaderError {
     },
 }
 
-/// Explains different lowest versions, if one of them demands a host key.
+/// Returns advice to append to a version mismatch, if the cause is that only one side requires host
+/// keys.
 fn advice(theirs: u8, ours: u8) -> &'static str {
     match (theirs, ours) {
         (KEYS, _) => {
@@ -269,12 +270,11 @@ impl PeerFeatures {
         let value = Decoder::new(body).require("features")?;
         let map = value.as_strings("features")?;
 
-        let required = |key| map.get(key).copied().ok_or(FeaturesError::Missing(key));
-        let flavour = required(FLAVOUR)?;
-        let name = required(NAME)?;
-        let nickname = required(NICKNAME)?;
-        let uid = required(UID)?;
-        let conn_id = required(CONN_ID)?;
+        let flavour = required(&map, FLAVOUR)?;
+        let name = required(&map, NAME)?;
+        let nickname = required(&map, NICKNAME)?;
+        let uid = required(&map, UID)?;
+        let conn_id = required(&map, CONN_ID)?;
 
         if flavour != FLAVOUR_MAC {
             return Err(FeaturesError::Flavour(flavour.to_owned()));
@@ -297,7 +297,7 @@ impl PeerFeatures {
                 let names = names.split(' ').filter(|name| !name.is_empty());
                 names.take(MAX_OVERLAYS).map(str::to_owned).collect()
             }),
-            // The map is sorted, so the selection is always the same.
+            // The map is sorted, so the same features are kept every time if there are too many.
             extra: map
                 .iter()
                 .filter(|(key, value)| {
@@ -308,6 +308,14 @@ impl PeerFeatures {
                 .collect(),
         })
     }
+}
+
+/// Returns the value of a feature that every peer must send.
+fn required<'a>(
+    map: &BTreeMap<&str, &'a str>,
+    key: &'static str,
+) -> Result<&'a str, FeaturesError> {
+    map.get(key).copied().ok_or(FeaturesError::Missing(key))
 }
 
 /// Parses digits only; `u64::from_str` would accept a sign.
@@ -380,6 +388,7 @@ mod tests {
             overlays: Some(vec!["fastdp".into(), "sleeve".into()]),
             extra: BTreeMap::new(),
         };
+
         assert_eq!(PeerFeatures::decode(&body).unwrap(), features);
         // Only the order of the map's entries differs.
         assert_eq!(features.encode().len(), body.len());
@@ -397,6 +406,7 @@ mod tests {
         ] {
             assert_eq!(check(good), Ok(2));
         }
+
         for (bad, text) in [
             (
                 b"weave\x01\x01",
@@ -417,6 +427,7 @@ mod tests {
         ] {
             assert_eq!(check(bad), Err(text.to_owned()));
         }
+
         let incomplete = HeaderError::Incomplete {
             got: b"wea".to_vec(),
             cause: "unexpected EOF".into(),
@@ -434,6 +445,7 @@ mod tests {
             (check_flag(0, false), check_flag(1, true)),
             (Ok(()), Ok(()))
         );
+
         let text = |flag, password| check_flag(flag, password).unwrap_err().to_string();
         assert_eq!(
             text(1, false),
@@ -456,6 +468,7 @@ mod tests {
             good.overlays,
             Some(vec!["fastdp".to_owned(), "sleeve".to_owned()])
         );
+
         assert_eq!(decode_with("ShortID", None).unwrap().short_id, None);
         assert_eq!(decode_with("Overlays", None).unwrap().overlays, None);
         assert!(!decode_with("Trusted", None).unwrap().trusted);
@@ -519,6 +532,7 @@ mod tests {
                 .unwrap_err()
                 .to_string()
         };
+
         assert_eq!(error(&bad[1..]), "field PeerNameFlavour is missing");
         assert_eq!(error(&bad), "field ConnID is missing");
         let mut pairs = [&bad[..], &[("ConnID", "x")]].concat();
@@ -539,6 +553,7 @@ mod tests {
         let mut pairs = GOOD.to_vec();
         pairs.extend(many.iter().map(|key| (key.as_str(), "v")));
         pairs.extend([("MTU", "1410"), ("Long", long.as_str())]);
+
         let extra = PeerFeatures::decode(&encode_strings(&pairs)).unwrap().extra;
         assert_eq!(extra.len(), 32);
         assert_eq!(extra.get("MTU").map(String::as_str), Some("1410"));

@@ -12,9 +12,11 @@ use super::connection_table::MeshConnection;
 use super::core::{Mesh, MeshCall, MeshOutput};
 use super::reconcile::{hash, mix};
 
-/// Interval of heartbeats to Weave Net, and to a peer that misses its turn.
+/// Interval between heartbeats to a Weave Net peer, and to a weave peer whose own heartbeat has not
+/// arrived.
 const INTERVAL: Duration = Duration::from_secs(30);
-/// Time between a heartbeat of one weave peer and that of the other.
+/// Two weave peers send heartbeats alternately. This is the time from one peer's heartbeat to the
+/// other's.
 pub const TURN: Duration = Duration::from_secs(8);
 
 impl MeshConnection {
@@ -23,7 +25,8 @@ impl MeshConnection {
         self.heartbeat_at = now + if self.sets_pace() { TURN } else { INTERVAL };
     }
 
-    /// The end that has dialled sends at fixed intervals, and the other one halfway between.
+    /// Returns whether this end sets the heartbeat rhythm. Between weave peers, the end that
+    /// dialled sends at fixed intervals, and the other end answers halfway through each interval.
     fn sets_pace(&self) -> bool {
         self.reconciles && self.outbound
     }

@@ -2,6 +2,9 @@
 //!
 //! A record is a line of JSON. Other hosts verify, store and relay the bytes that they have
 //! received, so a later version of weave can add fields.
+//!
+//! `HostRecords` stores the records of one channel, whose payload implements `HostRecordContent`. A
+//! type that implements `HostChannel` gets the gossip logic for free.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,23 +20,25 @@ use crate::records::{ChannelLimits, OriginShares, Provenance, correction};
 use crate::serial;
 use crate::signing::{self, Signature, SignedSubject};
 
-/// Beginning of the last member of a signed line. The signature covers all bytes before it.
+/// Text that starts the last field of a signed JSON line. The signature covers all bytes before it.
 const SIGNATURE: &str = ",\"signature\":\"";
 
 /// Content of a host's record on one channel. It is encoded as a JSON object.
 pub trait HostRecordContent: Clone + PartialEq + Serialize + DeserializeOwned {
-    /// Kind of the signed bytes.
+    /// Label included in the signature, so that it is not valid on another channel.
     const SUBJECT: SignedSubject;
     /// Size limits of the channel, in the unit of [`Self::size`].
     const LIMITS: ChannelLimits;
 
-    /// Returns the room that the record takes if its line has this many bytes.
+    /// Returns how much of the channel's size limit the record uses, given that its line has
+    /// `bytes` bytes.
     fn size(&self, bytes: usize) -> usize {
         bytes
     }
 
-    /// Returns harmless content that replaces this where it has no room. That needs no signature,
-    /// and wins over other content of the same version. Without one, the earlier record stays.
+    /// Returns harmless content that a peer stores instead if this record exceeds its size limits.
+    /// The fallback needs no signature, and wins over other content of the same version. If there
+    /// is no fallback, the peer keeps the previous record.
     fn fallback(&self) -> Option<Self> {
         None
     }
@@ -77,7 +82,7 @@ fn split(line: &str) -> Option<(&str, Signature)> {
     Some((signed, Signature(bytes.try_into().ok()?)))
 }
 
-/// Record with the line that its author has written.
+/// Parsed record, together with the exact line that its author published.
 struct StoredHostRecord<T> {
     record: HostRecord<T>,
     line: String,
@@ -150,8 +155,8 @@ pub struct HostRecords<T> {
 }
 
 impl<T: HostRecordContent> HostRecords<T> {
-    /// Creates the records of the host `name` from saved results of [`Self::line`]. `empty` is
-    /// content that needs no record.
+    /// Creates the record set for the host `name` from lines saved with [`Self::line`]. `empty` is
+    /// the initial content of this host's record, which is not published.
     #[must_use]
     pub fn new(name: PeerName, empty: T, saved: &[String]) -> Self {
         let mut all = Self {
@@ -210,18 +215,18 @@ impl<T: HostRecordContent> HostRecords<T> {
         std::mem::take(&mut self.changed)
     }
 
-    /// Returns the latest record in this host's name that it had to correct: a forged one, or its
-    /// own from before a loss of data.
+    /// Returns the content of the latest record that claimed to be from this host and had to be
+    /// superseded. It was either forged, or published by this host before it lost its data.
     pub fn take_overtaken(&mut self) -> Option<T> {
         self.overtaken.take()
     }
 
     /// Sets the content of this host's record. Publishes it if it has changed, or if the published
-    /// record lacks a signature.
+    /// record is not signed yet.
     pub fn set_own(&mut self, out: &mut dyn ChannelContext, content: T) {
         let is_new = content != *self.get(self.name).unwrap_or(&self.own);
         self.own = content;
-        if is_new || self.lacks_signature(out) {
+        if is_new || self.needs_signature(out) {
             self.publish_next(out);
         }
     }
@@ -229,7 +234,7 @@ impl<T: HostRecordContent> HostRecords<T> {
     /// Repeats the latest change once, as a broadcast misses peers while the topology changes. Must
     /// be called every few seconds.
     pub fn tick(&mut self, out: &mut dyn ChannelContext) {
-        if self.lacks_signature(out) {
+        if self.needs_signature(out) {
             self.publish_next(out);
         } else if std::mem::take(&mut self.must_repeat) {
             self.broadcast_own(out);
@@ -246,8 +251,8 @@ impl<T: HostRecordContent> HostRecords<T> {
         self.records.get(&peer.as_u64())
     }
 
-    /// Returns whether this host has got its key since it has published its record.
-    fn lacks_signature(&self, out: &dyn ChannelContext) -> bool {
+    /// Returns whether this host's published record is unsigned, although the host now has a key.
+    fn needs_signature(&self, out: &dyn ChannelContext) -> bool {
         out.keys().is_some()
             && self
                 .stored(self.name)
@@ -329,15 +334,17 @@ impl<T: HostRecordContent> HostRecords<T> {
         true
     }
 
-    /// Returns whether a peer without room has replaced this host's record. That stands until the
-    /// next [`Self::set_own`].
+    /// Returns whether `new` is the fallback for this host's record, created by a peer that had no
+    /// room for the original. The fallback is accepted, and stays in effect until the next
+    /// [`Self::set_own`].
     fn is_own_fallback(&self, new: &StoredHostRecord<T>) -> bool {
         let version = self.stored(self.name).map(|own| own.record.version);
         version == Some(new.record.version)
             && self.own.fallback().as_ref() == Some(&new.record.content)
     }
 
-    /// Overtakes a record in this host's name that would win against its own.
+    /// Handles a received record that claims to be from this host. If other peers would prefer it
+    /// to the real record, publishes the real one again with a higher version.
     fn correct(&mut self, out: &mut dyn ChannelContext, received: StoredHostRecord<T>) {
         let version = received.record.version;
         let next = match self.stored(self.name) {
@@ -362,9 +369,9 @@ pub trait HostChannel {
     type Content: HostRecordContent;
     /// Returns the records.
     fn hosts(&self) -> &HostRecords<Self::Content>;
-    /// Returns the same, to be changed.
+    /// Returns the records for modification.
     fn hosts_mut(&mut self) -> &mut HostRecords<Self::Content>;
-    /// Returns whether a host's record counts while that host is not in the topology.
+    /// Returns whether a host's record is accepted even while that host is not in the topology.
     fn outlives_peer(&self, _peer: PeerName) -> bool {
         false
     }

@@ -54,6 +54,7 @@ mod tests {
             assert_eq!(decode(text), Some((address.to_owned(), outbound)));
             assert!(text.matches(':').count() > 1 && !text.starts_with('['));
         }
+
         for other in [
             "10.0.0.1:6783",
             "",

@@ -1,5 +1,8 @@
 //! Peer protocol of weave: connections, topology, routes and gossip (wire.md 1 to 5).
 //!
+//! The main type is `core::Mesh`, which takes a `MeshInput` for each event and returns `MeshOutput`
+//! actions. Other crates plug their gossip into it by implementing `channel::Channel`.
+//!
 //! All modules except `secrets` are pure state machines: they use no sockets, clocks, tasks or
 //! randomness of their own.
 //!
@@ -50,9 +53,9 @@
 //! - **weave peers** (feature `Gossip=reconcile`, TCP tag 17, `mesh/reconcile`) exchange only
 //!   differences. Every 30 s neighbours whose heartbeats show another state receive a digest of all
 //!   (key, version) pairs. Both peers find the differing buckets, list their pairs, and send the
-//!   missing records. A change is announced by key and version; peers that lack it ask for it. The
-//!   answer is the record, or only the connections that have changed since the version that the
-//!   peer has.
+//!   missing records. A change is announced by key and version; peers that are missing it ask for
+//!   it. The answer is the record, or only the connections that have changed since the version that
+//!   the peer has.
 //! - **The address ring** is never merged partially, because half a transfer would give addresses
 //!   to two owners. A peer sends everything it has in the differing buckets, and the digest of the
 //!   others. The answer is one message with everything that is missing, from one state of the ring.
@@ -67,15 +70,15 @@
 //! **With host keys, forged records are refused.** Each record, and each unicast that others relay,
 //! has its author's signature (`signing.rs`, `signed_unicasts.rs`).
 //!
-//! **Otherwise they are corrected.** The sender of a record cannot be verified then, so all
-//! channels share the defences in `mesh/records.rs`. No version number is final: versions of ring
-//! entries, topology records and names wrap around after the highest number (`serial.rs`), and
+//! **Without host keys, forged records are corrected.** The sender of a record cannot be verified,
+//! so all channels share the defences in `mesh/records.rs`. No version number is final: versions of
+//! ring entries, topology records and names wrap around after the highest number (`serial.rs`), and
 //! those of policy records have a ceiling that rises with time. An owner that receives a record in
 //! its name that it did not create sends a newer one. Honest peers, which count by one, see the
 //! same order as Weave Net peers. Each channel must declare its limits. Names and policy records
 //! are counted by origin, so that forged ones cannot take the room of the others.
 //!
-//! - Labels of containers count only if their host is or has been a member of the cluster
+//! - Labels of containers are trusted only if their host is or has been a member of the cluster
 //!   (control.md 6.4).
 //! - A peer that has been connected to all other owners of address space cannot have lost any, and
 //!   reclaims any of its ranges that other peers reassign (`ownership.rs`). Space that was stolen

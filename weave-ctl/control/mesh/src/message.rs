@@ -1,4 +1,7 @@
 //! Messages on the TCP control connection after the handshake (wire.md 2.6, 3.5.2, 4.1, 7.4).
+//!
+//! Each message starts with a one-byte *tag* that gives its kind. `MeshMessage` encodes and decodes
+//! them. Gossip, broadcasts and unicasts wrap their payload in a `GossipEnvelope`.
 
 use weave_types::name::PeerName;
 
@@ -13,7 +16,8 @@ pub const MAX_BODY: usize = 10 * 1024 * 1024;
 pub struct GossipEnvelope {
     /// Name of the channel.
     pub channel: String,
-    /// Tag 4: neighbour that sent the message; tags 5 and 6: originator.
+    /// For gossip, the neighbour that sent the message. For a unicast or broadcast, the peer that
+    /// originated it.
     pub source: PeerName,
     /// Payload, opaque to the mesh.
     pub payload: Vec<u8>,
@@ -29,7 +33,7 @@ impl GossipEnvelope {
 /// Message with its tag (wire.md 2.6).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MeshMessage {
-    /// Tag 0.
+    /// Tag 0: shows that the sender is alive.
     Heartbeat,
     /// Tag 0 between neighbours with the feature `Gossip`: a heartbeat that describes the sender's
     /// state.
@@ -39,7 +43,7 @@ pub enum MeshMessage {
         /// Checksum of all its records.
         checksum: u64,
     },
-    /// Tag 4.
+    /// Tag 4: gossip for the receiving neighbour.
     Gossip(GossipEnvelope),
     /// Tag 5: message to one peer.
     Unicast {
@@ -49,7 +53,7 @@ pub enum MeshMessage {
         /// Whole body as received, for forwarding byte for byte; `None` for messages of this peer.
         raw: Option<Vec<u8>>,
     },
-    /// Tag 6.
+    /// Tag 6: message to all peers, forwarded along the originator's spanning tree.
     Broadcast(GossipEnvelope),
     /// Tag 7: message of an overlay to its remote end.
     OverlayControl {
@@ -232,7 +236,7 @@ impl PasswordProof {
     }
 }
 
-/// Hidden, because a proof allows offline guessing of the password.
+/// Omits the bytes, because a logged proof would allow offline guessing of the password.
 impl std::fmt::Debug for PasswordProof {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Proof(..)")

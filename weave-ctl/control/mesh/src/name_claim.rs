@@ -1,5 +1,8 @@
 //! Conflict resolution between two live peers with the same name: decides which one keeps it. Both
 //! ends come to the same result (wire.md 2.7, 12.24).
+//!
+//! Each peer sends a `PeerNameClaim` in its handshake, and the peer with the weaker claim picks a
+//! new name. A neighbour of both peers tells each about the other with a `NameHolder` message.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,14 +13,15 @@ use weave_types::name::PeerName;
 use super::gob::{Decoder, GobError, encode_strings};
 use super::handshake::PeerFeatures;
 
-/// Feature: time at which the name was chosen, in Unix seconds, decimal.
+/// Handshake feature with the time at which the peer name was chosen, in decimal Unix seconds.
 pub(crate) const FEATURE_NAME_SINCE: &str = "NameSince";
-/// Feature: random number saved with the name, 16 hex digits. A peer with this feature also
-/// understands `Message::NameTaken` (tag 16).
+/// Handshake feature with a random number that is saved with the name, as 16 hex digits. A peer
+/// with this feature also understands `Message::NameTaken` (tag 16).
 pub(crate) const FEATURE_INSTANCE: &str = "Instance";
-/// Feature: loss that a change of the name would cause, one digit (see [`NameStake`]).
+/// Handshake feature that says, in one digit, what the peer would lose by changing its name
+/// ([`NameStake`]).
 pub(crate) const FEATURE_STAKE: &str = "Stake";
-/// Feature: whether the peer belongs to a cluster (see [`ClusterStanding`]).
+/// Handshake feature that says whether the peer belongs to a cluster (see [`ClusterStanding`]).
 pub(crate) const FEATURE_STANDING: &str = "Standing";
 
 const KEYS: [&str; 4] = [
@@ -30,7 +34,7 @@ const KEYS: [&str; 4] = [
 /// Maximum length of a nickname in a message, in bytes; a longer one is left out.
 const MAX_NICKNAME: usize = 256;
 
-/// Loss that a change of the name would cause, in ascending order.
+/// What a peer would lose by changing its name, from least to most.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NameStake {
     /// The peer owns nothing yet.
@@ -49,10 +53,10 @@ pub enum NameStake {
 pub enum ClusterStanding {
     /// Connected to other peers since this Unix time, in seconds.
     Member(u64),
-    /// The peer neither has neighbours nor was given any.
+    /// The peer has no neighbours, and was not told to connect to any.
     #[default]
     Alone,
-    /// The peer was given neighbours and has not reached them yet.
+    /// The peer was told to connect to other peers, but has not reached any yet.
     Joining,
 }
 
@@ -79,11 +83,12 @@ impl ClusterStanding {
 pub struct PeerNameClaim {
     /// Membership in a cluster.
     pub standing: ClusterStanding,
-    /// Loss that a change of the name would cause.
+    /// What the peer would lose by changing its name.
     pub stake: NameStake,
     /// Time at which the name was chosen, in Unix seconds.
     pub since: u64,
-    /// Random number saved with the name: equal only if a data directory was copied.
+    /// Random number saved with the name. Two hosts have the same one only if a data directory was
+    /// copied.
     pub instance: u64,
     /// Identifier of the process (wire.md 1.2).
     pub uid: u64,
@@ -158,8 +163,8 @@ pub struct NameClaimant {
     /// True if the recipient must give up the name, in the sender's view; the other peer is told
     /// the opposite.
     pub(crate) yields: bool,
-    /// True if the sender has heard from the other peer since the recipient connected: the other
-    /// peer is then not an earlier process that left its connection behind.
+    /// True if the sender has heard from the other peer since the recipient connected. This proves
+    /// that the other peer is not just a stale connection of the recipient's earlier process.
     pub(crate) alive: bool,
 }
 
@@ -234,6 +239,7 @@ mod tests {
         let with = |standing, claim| PeerNameClaim { standing, ..claim };
         let much = claim(NameStake::Containers, 1, 1, 1);
         let little = claim(NameStake::Nothing, 2, 2, 2);
+
         for (keeps, yields) in [
             (ClusterStanding::Member(9), ClusterStanding::Alone),
             (ClusterStanding::Member(9), ClusterStanding::Joining),
@@ -245,6 +251,7 @@ mod tests {
             assert!(yields.yields_to(Some(&keeps)), "{yields:?}");
             assert!(!keeps.yields_to(Some(&yields)), "{keeps:?}");
         }
+
         let chosen = with(ClusterStanding::Joining, claim(NameStake::Chosen, 9, 9, 9));
         assert!(with(ClusterStanding::Member(1), much).yields_to(Some(&chosen)));
     }
@@ -287,12 +294,14 @@ mod tests {
             assert!(yields.yields_to(Some(&keeps)), "{what}");
             assert!(!keeps.yields_to(Some(&yields)), "{what}: the other stays");
         }
+
         let ours = claim(Containers, 0, 0, 0);
         assert!(ours.yields_to(None), "Weave Net cannot yield");
-        let one = claim(Chosen, 1, 1, 1);
+
+        let first = claim(Chosen, 1, 1, 1);
         let other = claim(Chosen, 2, 2, 2);
-        assert!(!one.yields_to(Some(&other)) && !other.yields_to(Some(&one)));
-        assert!(!one.yields_to(None));
+        assert!(!first.yields_to(Some(&other)) && !other.yields_to(Some(&first)));
+        assert!(!first.yields_to(None));
     }
 
     fn claims() -> impl Strategy<Value = PeerNameClaim> {
@@ -318,9 +327,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn exactly_one_yields(one in claims(), other in claims()) {
-            prop_assume!(one != other);
-            prop_assert_ne!(one.yields_to(Some(&other)), other.yields_to(Some(&one)));
+        fn exactly_one_yields(first in claims(), other in claims()) {
+            prop_assume!(first != other);
+            prop_assert_ne!(first.yields_to(Some(&other)), other.yields_to(Some(&first)));
         }
 
         #[test]

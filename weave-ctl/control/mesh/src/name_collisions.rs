@@ -9,14 +9,14 @@
 //! Cloned machines have the same name. Two live peers with one name notice this when they connect
 //! to each other, or a common neighbour notices it and notifies both (message tag 16, only for
 //! peers with an instance). All peers apply the same rule (`mesh::name_claim`) to decide which one
-//! keeps the name. The first difference counts:
+//! keeps the name. The first criterion in which they differ decides:
 //!
 //! 1. a name given with `--name` is kept;
 //! 2. the host that has belonged to a cluster for longer keeps its name;
 //! 3. of two hosts without a cluster, the one that was configured to join another changes its name;
 //! 4. the host that would lose less changes its name (nothing, address space, or attached
 //!    containers);
-//! 5. then the one with the later name, the higher instance, the higher UID.
+//! 5. otherwise the host with the more recent name, higher instance or higher UID changes its name.
 //!
 //! A Weave Net peer cannot change its name, so the weave peer does. It first verifies that the
 //! conflicting peer is not a dead process of its own host: that peer must have shown activity, or
@@ -119,7 +119,8 @@ struct ConflictingPeer {
     times: u32,
 }
 
-/// Number of replaced records that proves a live clone: an earlier process causes only one or two.
+/// Number of times that another process must replace this peer's topology record before it is taken
+/// to be a live clone. An earlier process of this host causes only one or two replacements.
 const RIVAL_RECORDS: u32 = 4;
 
 /// State of the name collisions.
@@ -129,8 +130,8 @@ pub(super) struct NameConflict {
     /// Local claim to the name; `None` if the driver cannot change the name.
     ours: Option<PeerNameClaim>,
     seen: BTreeMap<Option<IpAddr>, PeerNameCollision>,
-    /// Whether the name is bound to a key. A neighbour's word is then not enough to make this peer
-    /// yield.
+    /// Whether the name is bound to a host key. If so, this peer never gives up its name on a
+    /// neighbour's report alone.
     is_bound: bool,
     /// Earliest time at which a reported clone is dialled.
     probe_at: Now,
@@ -143,8 +144,8 @@ impl Mesh {
         self.name_conflict.ours = Some(claim);
     }
 
-    /// Notes that the name is bound to this host's key. Another peer with the name is then a clone,
-    /// which only a handshake with it can prove.
+    /// Records that the name is bound to this host's key. Another peer with the same name must then
+    /// be a clone, and only a direct handshake with that peer is accepted as proof that it exists.
     pub fn bind_name(&mut self) {
         self.name_conflict.is_bound = true;
     }
@@ -167,8 +168,8 @@ impl Mesh {
     }
 
     /// Handles a topology record that another process published in this peer's name. Repeated
-    /// records come from a clone that has no neighbour in common with this peer. Only its UID is
-    /// known, so the UIDs decide.
+    /// records come from a clone that has no neighbour in common with this peer. Nothing but the
+    /// clone's UID is known, so the peer with the higher UID gives up the name.
     pub(super) fn on_foreign_record(&mut self, now: Now, uid: u64) {
         let rival = self.name_conflict.rival.filter(|r| {
             let recent = now.saturating_sub(r.last) < FORGOTTEN_AFTER;
@@ -224,7 +225,8 @@ impl Mesh {
         let claim = PeerNameClaim::from_features(&handshake.features);
         let address = self.listen_address(handshake.remote, handshake.outbound);
 
-        // The remote answers, so it is not an earlier process, unless it has the same instance.
+        // A remote that completes a handshake is alive. Treat the collision as confirmed, unless
+        // the same instance number suggests that the remote is an earlier process of this host.
         let both = self.name_conflict.ours.zip(claim);
         let is_same_instance = both.is_some_and(|(ours, theirs)| ours.instance == theirs.instance);
         let confirmed = self.name_conflict.is_bound || !is_same_instance;

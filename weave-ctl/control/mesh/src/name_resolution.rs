@@ -94,6 +94,7 @@ mod tests {
         let mut lookups = PendingLookups::default();
         let mut now = Duration::ZERO;
         lookups.add(now, "host".to_owned());
+
         for _ in 0..20 {
             assert_eq!(lookups.due(now), ["host"]);
             assert_eq!(
@@ -106,6 +107,7 @@ mod tests {
             assert!(next > now && next <= now + LONGEST_PAUSE);
             now = next;
         }
+
         let errors: Vec<_> = lookups.iter().map(|l| l.error.as_deref()).collect();
         assert_eq!(errors, [Some("unknown")]);
         assert!(lookups.remove("host") && !lookups.remove("host"));

@@ -21,9 +21,11 @@ use super::udp::TOPOLOGY_ADDRESS;
 
 /// Number of neighbours below which a peer of a partial mesh dials further ones.
 pub const MIN_NEIGHBOURS: usize = 4;
-/// Number of neighbours above which it releases some, not counting those that traffic needs.
+/// Number of neighbours above which a peer closes some connections. Those that traffic needs don't
+/// count.
 pub const MAX_NEIGHBOURS: usize = 8;
-/// Time between the first two samples. It doubles with each further one.
+/// Time between drawing the first two samples of peers to dial. It doubles with each further
+/// sample.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest time between samples of neighbours. A peer that can reach only a few others never stops
 /// looking.
@@ -33,7 +35,7 @@ const LONGEST_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 /// Longest time for which a sample is dialled. It suffices for hole punching.
 const SAMPLE_LIFETIME: Duration = Duration::from_secs(20);
 
-/// A few of many possible targets, which are replaced at growing intervals.
+/// Small random sample of the possible dial targets. A new sample is drawn at growing intervals.
 #[derive(Debug, Default)]
 struct DialSample {
     peers: BTreeSet<PeerName>,
@@ -45,7 +47,7 @@ struct DialSample {
 }
 
 impl DialSample {
-    /// Empties an expired sample. Returns whether the next one is to be drawn now.
+    /// Empties an expired sample. Returns whether the next one should be drawn now.
     fn advance(&mut self, now: Now, longest: Duration) -> bool {
         let is_due = self.next_at.is_none_or(|at| at <= now);
         if is_due || self.expires <= now {
@@ -76,14 +78,14 @@ impl DialSample {
     }
 }
 
-/// State of the choice.
+/// The peers that a host in a partial mesh currently wants as neighbours.
 #[derive(Debug, Default)]
 pub(super) struct NeighbourSelection {
     /// Peers whose traffic needs a connection.
     pub(super) needed: BTreeSet<PeerName>,
-    /// Peers of the topology that are dialled for lack of neighbours.
+    /// Peers in the topology that are dialled because this host has too few neighbours.
     chosen: DialSample,
-    /// Remembered and direct peers that are dialled because the topology lacks them.
+    /// Remembered and direct peers that are dialled because they are missing from the topology.
     sought: DialSample,
 }
 
@@ -126,9 +128,9 @@ fn accepted(peer: &PeerSummary) -> usize {
 }
 
 impl Mesh {
-    /// Publishes the largest number of peers with which this one wants a full mesh. The highest
-    /// limit in the cluster applies, and a peer that publishes none, like Weave Net, keeps the mesh
-    /// full. Must precede the first input.
+    /// Publishes the largest cluster size for which this peer wants a full mesh. The highest limit
+    /// in the cluster applies. A peer that publishes no limit, such as Weave Net, keeps the mesh
+    /// full at any size. Must be called before the first input.
     pub fn set_full_mesh_limit(&mut self, limit: usize) {
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
         self.peers
@@ -161,17 +163,18 @@ impl Mesh {
     pub(super) fn choose_neighbours(&mut self, now: Now) {
         let count = self.connections.len();
 
-        // Many hosts join through the same entry host, which can release only those that have
-        // enough other neighbours. So look for one more while a connection to a direct peer is new.
+        // Many hosts join through the same entry host, which can close only connections to hosts
+        // that have enough other neighbours. So look for one extra neighbour while a connection to
+        // a direct peer is new.
         let has_entry = self.connections.values().any(|c| {
             now < c.added_at + SETTLED_AFTER
                 && c.dialled
                     .is_some_and(|target| self.targets.is_direct(target))
         });
         let entries = usize::from(has_entry);
-        let lacking = (MIN_NEIGHBOURS + entries).saturating_sub(count);
-        let lacking = lacking.min(self.targets.room(count));
-        if lacking == 0 || !self.peers.is_partial() || !self.config.discovery {
+        let missing = (MIN_NEIGHBOURS + entries).saturating_sub(count);
+        let missing = missing.min(self.targets.room(count));
+        if missing == 0 || !self.peers.is_partial() || !self.config.discovery {
             self.neighbours.chosen = DialSample::default();
             return;
         }
@@ -191,8 +194,8 @@ impl Mesh {
                 .collect();
             candidates.shuffle(&mut self.rng);
 
-            // Most peers may be behind NAT, so every other sample is of those that are known to
-            // accept connections.
+            // Most peers may be unreachable behind NAT, so every second sample prefers peers that
+            // are known to accept connections.
             if self.neighbours.chosen.draws.is_multiple_of(2) {
                 candidates.sort_by_cached_key(|peer| Reverse(accepted(peer).min(MAX_NEIGHBOURS)));
             } else {
@@ -200,10 +203,11 @@ impl Mesh {
             }
 
             let names = candidates.iter().map(|peer| peer.name);
-            self.neighbours.chosen.peers = names.take(lacking).collect();
+            self.neighbours.chosen.peers = names.take(missing).collect();
         }
 
-        // The first sample is left to TCP, which mostly succeeds.
+        // Dial the first sample over TCP only, which usually succeeds. For later samples, also
+        // start UDP hole punching.
         if self.neighbours.chosen.draws > 1 && self.neighbours.chosen.peers != earlier {
             self.out.push(MeshOutput::WantedChanged);
             self.udp.deadline = Some(now);
@@ -213,12 +217,14 @@ impl Mesh {
     /// Returns the lost peers to dial, the latest loss first, and decides which direct peers are
     /// dialled.
     ///
-    /// In a large cluster these are the former neighbours and a sample. The sample is drawn from
-    /// all remembered peers, and loses those that are present: a single peer that restarts is then
-    /// not dialled by the whole cluster.
+    /// In a large cluster, only former neighbours and a random sample are dialled. The sample is
+    /// drawn from all remembered peers before those that are present are filtered out. This keeps
+    /// the whole cluster from dialling a single peer that restarts.
     pub(super) fn choose_absent(&mut self, now: Now) -> Vec<PeerName> {
-        let is_present = |name: PeerName| self.peers.get(name).is_some();
-        let mut lost: Vec<_> = self.address_book.absent(is_present).collect();
+        let mut lost: Vec<_> = self
+            .address_book
+            .absent(|name| self.peers.get(name).is_some())
+            .collect();
         lost.sort_by_key(|peer| Reverse((peer.lost.is_none(), peer.seen)));
 
         let limit = self.peers.full_mesh_limit();
@@ -259,7 +265,9 @@ impl Mesh {
                 .targets
                 .direct_addresses()
                 .filter(|address| {
-                    self.targets.answered_at(*address).is_some_and(is_present)
+                    self.targets
+                        .answered_at(*address)
+                        .is_some_and(|name| self.peers.get(name).is_some())
                         || (has_many_direct && !sought.direct.contains(address))
                 })
                 .collect();

@@ -1,5 +1,8 @@
-//! Outgoing messages: fills the queues of the connections and encodes messages just before writing
-//! (wire.md 4.5).
+//! Outgoing messages of the mesh (wire.md 4.5).
+//!
+//! Each connection has a `SendQueue`. Gossip waits there unencoded, so that newer data can be
+//! merged into it. `Mesh::poll_send` encodes the next message only when the connection is ready to
+//! write it.
 
 use std::collections::BTreeSet;
 
@@ -193,7 +196,8 @@ impl Mesh {
         Some(kind(envelope).encode())
     }
 
-    /// Encodes as many peers as fit into one message; the others return to the slot.
+    /// Encodes the records of as many peers as fit into one message, and puts the remaining names
+    /// back in the queue.
     fn encode_peers(
         &mut self,
         conn: ConnId,
@@ -216,7 +220,7 @@ impl Mesh {
         if !names.is_empty()
             && let Some(connection) = self.connections.get_mut(conn)
         {
-            // The slot was emptied just now, so the queue has room.
+            // This cannot overflow the queue, because the same slot was emptied just now.
             let _ = connection
                 .queue
                 .put(key.clone(), QueueItem::Peers(names), None);

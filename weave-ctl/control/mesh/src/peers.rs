@@ -1,6 +1,6 @@
 //! Topology table: all known peers with their connections (wire.md 4.2).
 //!
-//! `TopologyTable` holds one record for each peer, including the local one. It merges received
+//! `TopologyTable` stores one record for each peer, including the local one. It merges received
 //! records within fixed limits, keeps the short-ID table and the checksum up to date, and removes
 //! peers that have become unreachable.
 
@@ -20,8 +20,8 @@ use super::{records, serial};
 
 /// Maximum number of peers, including this one: there are no more short IDs than this.
 pub(crate) const MAX_PEERS: usize = 4096;
-/// Entries reserved for peers that connect directly: records learnt from other peers cannot fill
-/// the table.
+/// Number of table entries reserved for peers that connect directly, so that records learnt through
+/// gossip cannot fill the table.
 const RESERVED: usize = 256;
 /// Maximum number of connections of all peers together: a full mesh of 1000 peers has fewer.
 pub(crate) const MAX_LINKS: usize = 1 << 20;
@@ -33,7 +33,7 @@ pub(crate) const MAX_ADDRESS: usize = 64;
 /// Result of applying a topology update.
 #[derive(Debug, Default)]
 pub(crate) struct AppliedTopology {
-    /// Peers whose records were new or newer: to be passed on.
+    /// Peers whose records were new or newer, and need to be forwarded.
     pub(crate) changed: BTreeSet<PeerName>,
     /// All peers of the update that are in the table now.
     pub(crate) mentioned: BTreeSet<PeerName>,
@@ -46,7 +46,7 @@ pub(crate) struct AppliedTopology {
     pub(crate) refused: usize,
 }
 
-/// Sums over all records, kept current so that nobody has to read the whole table.
+/// Totals over all records. They are updated with each change, to avoid scanning the whole table.
 #[derive(Debug, Default)]
 struct TopologyTotals {
     links: usize,
@@ -86,10 +86,10 @@ pub(crate) struct TopologyTable {
     totals: TopologyTotals,
     short_ids: ShortIds,
     history: BTreeMap<PeerName, RecordHistory>,
-    /// Peers that get no entry, in a cluster without host keys.
+    /// Peers whose records are refused. Used in a cluster without host keys.
     pub(crate) excluded: BTreeSet<PeerName>,
-    /// Host keys, which sign the local record. Once they are locked, only members get an entry, and
-    /// only with their signature.
+    /// Host keys, used to sign the local record. In a locked cluster (one that requires host keys),
+    /// only records signed by a member are accepted.
     keys: Option<Arc<dyn MemberKeys>>,
     /// Whether a record was refused for its signature since the keys last changed.
     has_refused: bool,
@@ -125,13 +125,13 @@ impl TopologyTable {
         self.keys.as_deref()
     }
 
-    /// Returns whether only signed records count.
+    /// Returns whether only signed records are accepted.
     pub(crate) fn is_locked(&self) -> bool {
         self.keys().is_some_and(MemberKeys::is_locked)
     }
 
-    /// Replaces the host keys. Returns whether neighbours may have records that were refused, and
-    /// count now.
+    /// Replaces the host keys. Returns whether any record was refused under the previous keys, in
+    /// which case it is worth fetching again from the neighbours.
     pub(crate) fn set_keys(&mut self, keys: Arc<dyn MemberKeys>) -> bool {
         self.short_ids.prefers_derived = keys.is_locked();
         self.keys = Some(keys);
@@ -146,7 +146,8 @@ impl TopologyTable {
         name == self.own || (is_member && !self.excluded.contains(&name))
     }
 
-    /// Returns whether a received record is, or need not be, signed by its peer.
+    /// Returns whether a received record has a valid signature from its peer, or needs none in this
+    /// cluster.
     fn is_genuine(&self, summary: &PeerSummary) -> bool {
         let Some(keys) = self.keys().filter(|keys| keys.is_locked()) else {
             return true;
@@ -285,7 +286,8 @@ impl TopologyTable {
         summary.name != self.own && known.is_none_or(|known| is_newer(summary, known))
     }
 
-    /// Applies an update according to wire.md 4.2.3.
+    /// Merges received topology records into the table, keeping the newer version of each (wire.md
+    /// 4.2.3).
     pub(crate) fn apply(&mut self, mut update: Vec<PeerSummary>) -> AppliedTopology {
         let mut applied = AppliedTopology::default();
         let received = update.len();
@@ -344,8 +346,8 @@ impl TopologyTable {
         if old_id != summary.short_id {
             let released = old_id.map(|id| self.short_ids.release(id, name));
             let claimed = summary.short_id.map(|id| self.short_ids.claim(id, name));
-            // A newcomer's ID matters only once it has a route. A large mesh would otherwise
-            // compute its tables twice.
+            // In a partial mesh, don't report a new peer's short ID yet. It matters only once the
+            // peer has a route, and reporting it now would rebuild the forwarding tables twice.
             let claimed = claimed.filter(|claimed| {
                 let can_wait = self.is_partial() && old_id.is_none() && claimed.displaced.is_none();
                 !can_wait
@@ -450,7 +452,7 @@ fn placeholder(name: PeerName) -> PeerSummary {
 }
 
 fn is_newer(received: &PeerSummary, known: &PeerSummary) -> bool {
-    // The table has only a placeholder for the peer.
+    // Any published record replaces a placeholder, which has version 0.
     if known.version == 0 && received.version != 0 {
         return true;
     }
@@ -512,6 +514,7 @@ mod tests {
     #[test]
     fn only_newer_records_are_accepted() {
         let mut peers = TopologyTable::new(summary(1, 11, 5, Some(1), &[]));
+
         let applied = peers.apply(vec![summary(2, 22, 3, None, &[1, 3])]);
         assert_eq!(changed(&applied), [2]);
         assert_eq!(
@@ -519,6 +522,7 @@ mod tests {
             (0, 3),
             "3 is a placeholder"
         );
+
         for (uid, version, short, accepted) in [
             (22, 2, None, false),
             (22, 3, None, false),
@@ -536,6 +540,7 @@ mod tests {
             );
             assert!(applied.mentioned.contains(&name(2)));
         }
+
         assert!(
             peers.get(name(2)).unwrap().connections.is_empty(),
             "the whole list is replaced"
@@ -550,6 +555,7 @@ mod tests {
     #[test]
     fn foreign_records_in_the_local_name_are_reported() {
         let mut peers = TopologyTable::new(summary(1, 11, 5, None, &[]));
+
         assert_eq!(
             peers
                 .apply(vec![summary(1, 11, 5, None, &[])])
@@ -589,6 +595,7 @@ mod tests {
             summary(3, 3, 1, Some(3), &[]),
             summary(4, 4, 1, Some(4), &[1]),
         ]);
+
         let (gone, effects) = peers.collect_garbage(None);
         assert_eq!(
             gone.iter().map(|p| p.name).collect::<Vec<_>>(),
@@ -608,11 +615,13 @@ mod tests {
         for link in &mut long.connections {
             link.remote_addr = "9".repeat(65);
         }
+
         assert_eq!(
             peers.apply(vec![long]).refused,
             1 + 1,
             "a link to itself, and one given twice"
         );
+
         let kept = peers.get(name(2)).unwrap();
         assert_eq!((kept.nickname.len(), kept.connections.len()), (256, 1));
         assert_eq!(kept.connections[0].remote_addr, "");
@@ -626,6 +635,7 @@ mod tests {
             peers.get(name(9999)).is_some(),
             "direct connections use the reserve"
         );
+
         for n in 10..2000 {
             peers.apply(vec![summary(n, 1, 1, None, &many[..1000])]);
         }

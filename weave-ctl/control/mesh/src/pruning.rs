@@ -1,7 +1,7 @@
 //! Release of the surplus connections of a partial mesh (wire.md 5.5).
 //!
-//! A peer with too many neighbours *releases* connections, and the other end closes those that it
-//! can spare too.
+//! A peer with too many neighbours *releases* connections: it tells the other end that it does not
+//! need them. The other end closes a released connection if it can do without it too.
 //!
 //! # Invariants
 //! - Pruning never divides the mesh, however many peers prune at once. Peers are ranked by their
@@ -25,13 +25,16 @@ use super::message::MeshMessage;
 use super::neighbours::{MAX_NEIGHBOURS, MIN_NEIGHBOURS};
 use super::summary::PeerSummary;
 
-/// Age at which all peers know of a connection. Younger ones neither count nor are released.
+/// Age after which all peers are assumed to know about a connection. Pruning ignores younger
+/// connections.
 pub(crate) const SETTLED_AFTER: Duration = Duration::from_secs(10);
-/// Shortest time between two rounds. The longest is twice that, so that peers do not prune in step.
+/// Minimum time between two rounds of pruning. The actual time is random, up to twice this, so that
+/// peers do not all prune at once.
 const INTERVAL: Duration = Duration::from_secs(3);
-/// Time for which a connection that the other end has kept is not released again.
+/// If the other end keeps a released connection open, this end waits this long before releasing it
+/// again.
 const KEPT_FOR: Duration = Duration::from_secs(60);
-/// Time after a release during which the end of the connection is the answer to it.
+/// A connection that closes within this time after being released counts as closed by agreement.
 const ANSWER_TIME: Duration = Duration::from_secs(10);
 /// Reason given for closing a released connection.
 pub const NOT_NEEDED: &str = "neither host needs the connection";
@@ -48,8 +51,8 @@ impl MeshConnection {
 }
 
 impl Mesh {
-    /// Returns whether the cluster is so far beyond the limit that a few peers leaving do not bring
-    /// the full mesh back.
+    /// Returns whether the cluster is large enough for pruning. It must be well above the full-mesh
+    /// limit, so that a few departures do not turn it back into a full mesh.
     fn may_prune(&self) -> bool {
         let limit = self.peers.full_mesh_limit();
         self.config.discovery && self.peers.len() > limit.saturating_add(limit / 4)
@@ -101,8 +104,8 @@ impl Mesh {
             return;
         }
 
-        // Connections that came with traffic must not displace those on which the tree of floods
-        // rests.
+        // Unless there are too many long-lived connections, release only those opened on demand for
+        // traffic. The spanning tree for floods is built on the long-lived ones.
         let lasting = spare.iter().filter(|(_, name)| !self.is_on_demand(*name));
         if lasting.count() <= MAX_NEIGHBOURS {
             spare.retain(|(_, name)| self.is_on_demand(*name));
@@ -126,8 +129,8 @@ impl Mesh {
             )
         });
 
-        // Rank this peer by its settled connections only. Every other peer counts at least as many
-        // for it, so two peers never both rely on each other.
+        // Rank this peer by its settled connections only. Other peers see at least that many in its
+        // record, so two peers can never both rank themselves above each other.
         let settled = self.connections.values().filter(|c| c.is_settled(now));
         let rank = (settled.count(), self.config.name);
         let parts = self.parts_among(|peer| (peer.connections.len(), peer.name) < rank);
@@ -158,8 +161,9 @@ impl Mesh {
         }
     }
 
-    /// Divides the neighbours that pass a filter into parts, which are connected through other
-    /// peers that pass it. Returns the part of each, by the name of one of its members.
+    /// Groups the neighbours that pass the filter into connected components, using only paths
+    /// through peers that also pass it. Maps each of these neighbours to its component, identified
+    /// by the name of one member.
     pub(super) fn parts_among(
         &self,
         passes: impl Fn(&PeerSummary) -> bool,

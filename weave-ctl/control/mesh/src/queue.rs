@@ -1,4 +1,8 @@
-//! Send queue of one connection: messages in order, and slots whose items merge (wire.md 4.5).
+//! Send queue of one connection (wire.md 4.5).
+//!
+//! A `SendQueue` has two parts. Encoded messages are sent in order. Gossip waits unencoded in
+//! *slots*, one per channel and kind, where newer data is merged with older data that has not been
+//! sent yet.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -66,6 +70,13 @@ pub(crate) enum QueueItem {
     Relayed(VecDeque<Arc<[u8]>>),
 }
 
+/// Number and total size of relayed payloads.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RelayedSize {
+    pub(crate) payloads: usize,
+    pub(crate) bytes: usize,
+}
+
 impl QueueItem {
     /// Merges two items. `channel` is the channel that `Data` belongs to.
     #[must_use]
@@ -96,10 +107,13 @@ impl QueueItem {
 
     /// Number and size of relayed payloads.
     #[must_use]
-    pub(crate) fn relayed(&self) -> (usize, usize) {
+    pub(crate) fn relayed(&self) -> RelayedSize {
         match self {
-            QueueItem::Relayed(list) => (list.len(), list.iter().map(|p| p.len()).sum()),
-            _ => (0, 0),
+            QueueItem::Relayed(list) => RelayedSize {
+                payloads: list.len(),
+                bytes: list.iter().map(|p| p.len()).sum(),
+            },
+            _ => RelayedSize::default(),
         }
     }
 }
@@ -119,7 +133,7 @@ pub(crate) struct SendQueue {
     bytes: usize,
     heartbeat: bool,
     slots: BTreeMap<Key, QueueItem>,
-    relayed: (usize, usize),
+    relayed: RelayedSize,
     /// Slot that was served last: the slots after it come next.
     served: Option<Key>,
     slots_next: bool,
@@ -150,8 +164,8 @@ impl SendQueue {
         self.bytes = self.messages.iter().map(Vec::len).sum();
     }
 
-    /// Returns whether a relayed message of this size fits. Relayed messages may use half of the
-    /// queue, so that they cannot close the connection.
+    /// Returns whether a relayed message of this size fits. Relayed messages may use only half of
+    /// the queue, so that they cannot overflow it, which would close the connection.
     #[must_use]
     pub(crate) fn has_room_to_relay(&self, bytes: usize) -> bool {
         self.messages.len() < MAX_MESSAGES / 2
@@ -165,11 +179,11 @@ impl SendQueue {
         item: QueueItem,
         channel: Option<&mut dyn Channel>,
     ) -> Result<bool, QueueOverflow> {
-        let (payloads, bytes) = item.relayed();
+        let RelayedSize { payloads, bytes } = item.relayed();
         let relays = payloads > 0;
         if relays
-            && (self.relayed.0 + payloads > MAX_RELAYED
-                || self.relayed.1 + bytes > MAX_RELAYED_BYTES)
+            && (self.relayed.payloads + payloads > MAX_RELAYED
+                || self.relayed.bytes + bytes > MAX_RELAYED_BYTES)
         {
             return Ok(false);
         }
@@ -186,7 +200,8 @@ impl SendQueue {
             None => item,
         };
 
-        self.relayed = (self.relayed.0 + payloads, self.relayed.1 + bytes);
+        self.relayed.payloads += payloads;
+        self.relayed.bytes += bytes;
         self.slots.insert(key, item);
         Ok(true)
     }
@@ -217,7 +232,8 @@ impl SendQueue {
         if let QueueItem::Relayed(list) = &mut item
             && let Some(payload) = list.pop_front()
         {
-            self.relayed = (self.relayed.0 - 1, self.relayed.1 - payload.len());
+            self.relayed.payloads -= 1;
+            self.relayed.bytes -= payload.len();
             if !list.is_empty() {
                 self.slots.insert(key.clone(), item);
             }
@@ -309,6 +325,7 @@ mod tests {
         }
         queue.push_heartbeat();
         queue.push_heartbeat();
+
         assert_eq!(
             drain(&mut queue),
             [
@@ -323,6 +340,7 @@ mod tests {
             ]
         );
         assert!(queue.is_empty());
+
         queue
             .put(key("t", QueueSlot::Gossip), QueueItem::AllPeers, None)
             .unwrap();
@@ -342,6 +360,7 @@ mod tests {
         while queue.push(vec![0]).is_ok() {}
         assert_eq!(queue.messages.len(), MAX_MESSAGES);
         assert!(!queue.has_room_to_relay(1));
+
         let mut queue = SendQueue::default();
         queue.push(vec![0; MAX_BODY]).unwrap();
         assert!(!queue.has_room_to_relay(1));
@@ -362,14 +381,17 @@ mod tests {
                 QueueSlot::Broadcast(PeerName::from_u64(n as u64 + 1).unwrap()),
             )
         };
+
         for n in 0..3 * MAX_RELAYED {
             assert_eq!(queue.put(many(n), relayed(&[1]), None), Ok(n < MAX_RELAYED));
         }
         assert_eq!(drain(&mut queue).len(), MAX_RELAYED);
-        assert_eq!(queue.relayed, (0, 0));
+        assert_eq!(queue.relayed, RelayedSize::default());
+
         let big = vec![0; MAX_BODY];
         assert_eq!(queue.put(many(0), relayed(&big), None), Ok(true));
         assert_eq!(queue.put(many(0), relayed(&big), None), Ok(false));
+
         for n in 1..MAX_SLOTS {
             queue.put(many(n), QueueItem::AllPeers, None).unwrap();
         }

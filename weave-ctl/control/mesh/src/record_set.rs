@@ -31,12 +31,12 @@ pub trait RecordSet {
     /// Keys of the records that have changed and have not been announced to neighbours that
     /// reconcile.
     fn unannounced(&mut self) -> &mut Keys;
-    /// Merges the records of a message. Returns the keys of those to pass on in a broadcast, and of
-    /// the new ones.
+    /// Merges the records of a message. Returns two sets of keys: all valid records, which are
+    /// forwarded if the message was a broadcast, and the records that were new.
     fn receive(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> (Keys, Keys);
     /// Encodes records, as many as fit into one message.
     fn lines(&self, keys: &mut dyn Iterator<Item = u64>) -> Vec<u8>;
-    /// Returns whether a record goes first, in case not all fit into a message.
+    /// Returns whether a record has priority when not all records fit into one message.
     fn goes_first(&self, _key: u64) -> bool {
         false
     }

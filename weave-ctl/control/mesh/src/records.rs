@@ -1,10 +1,11 @@
 //! Defences that all gossip channels share. The sender of a record cannot be verified, so a forged
 //! record must do no lasting harm:
 //!
-//! - No version is final. The owner of a record overtakes a forged one ([`correction`]); versions
-//!   wrap around ([`serial`]), or have a ceiling that rises with time ([`highest_timestamp`]).
-//! - No origin takes the room of the others. Each channel declares its [`ChannelLimits`], and keeps
-//!   its account in [`OriginShares`].
+//! - No version is final. The owner of a record supersedes a forged one with a higher version
+//!   ([`correction`]). Versions wrap around ([`serial`]), or have a ceiling that rises with time
+//!   ([`highest_timestamp`]).
+//! - No *origin* (the peer that a record belongs to) can use up the storage of the others. Each
+//!   channel declares its [`ChannelLimits`], and tracks usage in [`OriginShares`].
 //! - Records of a peer in the topology take precedence over those of an absent peer
 //!   ([`OriginStanding`]).
 
@@ -16,7 +17,8 @@ use weave_types::name::PeerName;
 use super::message::MAX_BODY;
 use super::serial;
 
-/// Sender of a record, which decides whether the record may use the reserve.
+/// Who sent a record. Only records received directly from their origin may use the channel's
+/// reserve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Provenance {
     /// The origin itself, which may be this peer.
@@ -25,9 +27,9 @@ pub enum Provenance {
     Relayed,
 }
 
-/// Returns the version with which the owner must publish its record again, after it has received
-/// one with the version `received`; `None` if its own version `ours` prevails anyway. `differs`:
-/// whether the contents differ. `last`: the highest version, as for [`serial::order`].
+/// Returns the version with which an owner must republish its record after receiving a copy with
+/// the version `received`; `None` if its own version `ours` wins anyway. `differs` says whether the
+/// contents differ, and `last` is the highest possible version, as for [`serial::order`].
 #[must_use]
 pub fn correction(ours: u64, received: u64, differs: bool, last: u64) -> Option<u64> {
     let prevails = match serial::order(received, ours, last) {
@@ -58,8 +60,8 @@ pub struct ChannelLimits {
     /// Room for the records of all other peers that are present. Absent peers share a second pool
     /// of the same size.
     pub total: usize,
-    /// Further room for records that come from their origin itself, which records forged in its
-    /// name cannot take.
+    /// Extra room for records received directly from their origin. Records forged in that origin's
+    /// name arrive through other peers, so they cannot fill it.
     pub reserve: usize,
 }
 
@@ -84,12 +86,19 @@ pub enum OriginStanding {
     Present,
 }
 
-/// Account of the room that the records of each origin take.
+/// Storage used by one origin's records, and that origin's standing.
+#[derive(Debug, Clone, Copy)]
+struct OriginShare {
+    used: usize,
+    standing: OriginStanding,
+}
+
+/// Tracks how much of a channel's storage the records of each origin use.
 #[derive(Debug)]
 pub struct OriginShares {
     own: PeerName,
     limits: ChannelLimits,
-    origins: BTreeMap<PeerName, (usize, OriginStanding)>,
+    origins: BTreeMap<PeerName, OriginShare>,
     /// Room taken by the other peers that are present.
     present: usize,
     /// Room taken by the peers that are not present.
@@ -109,18 +118,18 @@ impl OriginShares {
         }
     }
 
-    fn share(&self, origin: PeerName) -> (usize, OriginStanding) {
-        self.origins
-            .get(&origin)
-            .copied()
-            .unwrap_or((0, OriginStanding::Present))
+    fn share(&self, origin: PeerName) -> OriginShare {
+        self.origins.get(&origin).copied().unwrap_or(OriginShare {
+            used: 0,
+            standing: OriginStanding::Present,
+        })
     }
 
-    /// Returns whether an origin may take `more` room. Records of others never take the room of
-    /// this peer's.
+    /// Returns whether `origin` may use `more` storage. This peer's own records are exempt from the
+    /// total limit, so other peers cannot crowd them out.
     #[must_use]
     pub fn admits(&self, origin: PeerName, more: usize, provenance: Provenance) -> bool {
-        let (used, standing) = self.share(origin);
+        let OriginShare { used, standing } = self.share(origin);
         let reserve = match provenance {
             Provenance::FirstHand => self.limits.reserve,
             Provenance::Relayed => 0,
@@ -129,7 +138,8 @@ impl OriginShares {
         let fits_total = match standing {
             _ if origin == self.own => true,
             OriginStanding::Present => self.present + more <= self.limits.total + reserve,
-            // The channel removes the excess, so that a record can displace less important ones.
+            // Let absent origins exceed the total temporarily. The channel then evicts the excess,
+            // so a new record can displace less important ones.
             _ => self.away + more <= self.limits.total + self.limits.reserve,
         };
 
@@ -147,18 +157,18 @@ impl OriginShares {
     /// Returns the room that all records take.
     #[must_use]
     pub fn used(&self) -> usize {
-        self.present + self.away + self.share(self.own).0
+        self.present + self.away + self.share(self.own).used
     }
 
     /// Counts a new record. A new origin is present unless [`Self::set_standing`] says otherwise.
     pub fn add(&mut self, origin: PeerName, size: usize) {
-        let (used, standing) = self.share(origin);
+        let OriginShare { used, standing } = self.share(origin);
         self.set(origin, used + size, standing);
     }
 
     /// Counts a removed record.
     pub fn remove(&mut self, origin: PeerName, size: usize) {
-        let (used, standing) = self.share(origin);
+        let OriginShare { used, standing } = self.share(origin);
         self.set(origin, used.saturating_sub(size), standing);
         if used <= size {
             self.origins.remove(&origin);
@@ -168,23 +178,24 @@ impl OriginShares {
     /// Returns the standing of an origin; `None` if it has no records.
     #[must_use]
     pub fn standing(&self, origin: PeerName) -> Option<OriginStanding> {
-        self.origins.get(&origin).map(|(_, standing)| *standing)
+        self.origins.get(&origin).map(|share| share.standing)
     }
 
-    /// Sets the standing of an origin. One without records is kept until the next [`Self::review`].
+    /// Sets the standing of an origin. An origin without records is kept until the next
+    /// [`Self::review`].
     pub fn set_standing(&mut self, origin: PeerName, standing: OriginStanding) {
-        self.set(origin, self.share(origin).0, standing);
+        self.set(origin, self.share(origin).used, standing);
     }
 
     /// Updates the standing of all other peers. Returns whether any has changed.
     pub fn review(&mut self, standing: impl Fn(PeerName) -> OriginStanding) -> bool {
-        self.origins.retain(|_, (used, _)| *used > 0);
+        self.origins.retain(|_, share| share.used > 0);
 
         let changed: Vec<PeerName> = self
             .origins
             .iter()
             .filter(|(origin, _)| **origin != self.own)
-            .filter(|(origin, (_, known))| standing(**origin) != *known)
+            .filter(|(origin, share)| standing(**origin) != share.standing)
             .map(|(origin, _)| *origin)
             .collect();
 
@@ -195,9 +206,9 @@ impl OriginShares {
     }
 
     fn set(&mut self, origin: PeerName, used: usize, standing: OriginStanding) {
-        let before = self.origins.insert(origin, (used, standing));
+        let before = self.origins.insert(origin, OriginShare { used, standing });
         if origin != self.own {
-            if let Some((used, standing)) = before {
+            if let Some(OriginShare { used, standing }) = before {
                 *self.pool(standing) -= used;
             }
             *self.pool(standing) += used;
@@ -227,6 +238,7 @@ mod tests {
             ..ChannelLimits::NO_RECORDS
         };
         let mut shares = OriginShares::new(own, limits);
+
         for origin in [own, a, b] {
             assert!(shares.admits(origin, 10, Provenance::Relayed));
             shares.add(origin, 10);
@@ -236,10 +248,12 @@ mod tests {
             );
         }
         assert!(!shares.admits(c, 1, Provenance::Relayed));
+
         assert!(
             shares.review(|_| OriginStanding::Stranger)
                 && shares.admits(c, 10, Provenance::Relayed)
         );
+
         shares.add(c, 10);
         shares.set_standing(c, OriginStanding::Absent);
         assert_eq!((shares.excess(), shares.used()), (10, 40));

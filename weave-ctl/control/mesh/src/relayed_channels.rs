@@ -1,4 +1,5 @@
-//! Relay of gossip on channels that this peer does not have (wire.md 4.1 "Unknown channel").
+//! Relaying of gossip on channels that this peer does not know (wire.md 4.1). The payloads cannot
+//! be decoded, so recent ones are remembered in order to forward each only once.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -93,6 +94,7 @@ mod tests {
         let mut table = RelayedChannels::default();
         let x = table.channel(at(0), "x").unwrap();
         let y = table.channel(at(0), "y").unwrap();
+
         assert_eq!(
             table.insert_if_new(at(0), &x, b"1").as_deref(),
             Some(&b"1"[..])
@@ -106,6 +108,7 @@ mod tests {
             table.insert_if_new(at(31), &x, b"1").is_none(),
             "nothing stored meanwhile"
         );
+
         assert!(table.insert_if_new(at(31), &x, b"2").is_some());
         assert!(
             table.insert_if_new(at(31), &x, b"1").is_some(),
@@ -125,6 +128,7 @@ mod tests {
         assert_eq!(relayed(&mut table, at(0)), MAX_CHANNELS);
         assert_eq!(relayed(&mut table, at(30)), 0);
         assert_eq!(relayed(&mut table, at(31)), MAX_CHANNELS);
+
         let x = table.channel(at(100), "x").unwrap();
         for n in 0..10_000_u32 {
             assert!(table.insert_if_new(at(100), &x, &n.to_be_bytes()).is_some());
@@ -133,6 +137,7 @@ mod tests {
             (table.order.len(), table.seen.len()),
             (MAX_REMEMBERED, MAX_REMEMBERED)
         );
+
         for n in 0..4 {
             assert!(
                 table

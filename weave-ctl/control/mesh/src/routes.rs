@@ -1,6 +1,6 @@
 //! Routing tables, computed from the topology (wire.md 4.4).
 //!
-//! `Routes` holds the next hop towards each peer and this peer's position in each broadcast tree.
+//! `Routes` stores the next hop towards each peer and this peer's position in each broadcast tree.
 //! Gossip and data frames have separate tables, because data frames use only connections that are
 //! established at both ends.
 
@@ -15,8 +15,8 @@ use super::peers::TopologyTable;
 pub(crate) enum Edges {
     /// Established at both ends: for data frames.
     Established,
-    /// Reported by the sending end, established or not: for gossip. With host keys, the other end
-    /// must not contradict.
+    /// Connections that the sending end reports, established or not. Used for gossip. With host
+    /// keys, the other end must report the connection too.
     All,
 }
 
@@ -24,16 +24,16 @@ pub(crate) enum Edges {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BroadcastTree {
     /// Neighbour that forwards the broadcasts to this peer; `None` at the root, or if no neighbour
-    /// does. Broadcasts from any other neighbour are dropped: its topology differs, and frames
-    /// could circulate (wire.md 12.13).
+    /// does. Broadcasts from any other neighbour are dropped, because that neighbour has a
+    /// different view of the topology and frames could loop (wire.md 12.13).
     pub from: Option<PeerName>,
     /// Neighbours to which this peer forwards the broadcasts.
     pub to: Vec<PeerName>,
 }
 
-/// Adjacency lists of all peers by number, in order. All lists share one vector, with the end of
-/// each peer's part: separate vectors would cost more than the searches in a mesh of hundreds of
-/// peers.
+/// Adjacency lists of all peers, indexed by peer number. All lists are concatenated in `list`, and
+/// `ends` marks where each one ends. With hundreds of peers, allocating a vector per peer would
+/// cost more than the searches.
 #[derive(Debug, Default)]
 struct PeerGraph {
     list: Vec<u32>,
@@ -138,7 +138,8 @@ impl Routes {
         let established = claimed.filtered(|from, to| claimed.has_edge(to, from));
         let own = names.binary_search(&own).ok().map(|i| i as u32);
         if peers.is_locked() {
-            // A member could otherwise attract all unicasts, by reporting connections to everybody.
+            // Ignore connections that only one end reports. A member could otherwise attract all
+            // unicasts by claiming to be connected to every peer.
             let is_placeholder: Vec<bool> = peers.iter().map(|peer| peer.uid == 0).collect();
             all = all.filtered(|from, to| {
                 let is_mutual = all.has_edge(to, from);
@@ -202,8 +203,8 @@ impl Routes {
         shared.is_some_and(|tree| tree.neighbours.contains(&neighbour))
     }
 
-    /// Other reachable peers, each with the first hop of floods towards it. In a full mesh that is
-    /// the hop of unicasts, as both come from the same search.
+    /// Returns each other reachable peer with the first hop that floods take towards it. In a full
+    /// mesh, this is the same as the next hop for unicasts.
     pub(crate) fn flood_branches(&self) -> impl Iterator<Item = (PeerName, PeerName)> {
         let hops = self
             .shared_tree
@@ -286,7 +287,7 @@ impl Routes {
     /// Returns the broadcast tree of a peer, computed on first use; `None` for an unknown peer.
     fn tree(&mut self, origin: PeerName, edges: Edges) -> Option<&BroadcastTree> {
         let known = self.names.binary_search(&origin).ok().zip(self.own);
-        // The cache holds known origins only, so it cannot grow beyond the table of peers.
+        // The cache contains known origins only, so it cannot grow beyond the table of peers.
         let (origin_number, own) = known?;
 
         let graph = match edges {
@@ -326,8 +327,8 @@ impl Routes {
             .collect()
     }
 
-    /// Number of reachable peers for gossip, including this one (wire.md 4.3 "number of table
-    /// entries").
+    /// Number of peers that gossip can reach, including this one. It determines the fan-out
+    /// (wire.md 4.3).
     #[must_use]
     pub(crate) fn gossip_entries(&self) -> usize {
         self.unicast_all.iter().filter(|h| h.is_some()).count()
@@ -397,9 +398,9 @@ fn search(graph: &PeerGraph, from: u32, stop: Option<u32>) -> SearchResult {
     SearchResult { hops, parents }
 }
 
-/// Returns the predecessor of each peer on its best path from `root`: the one with the fewest edges
-/// that `avoided` has in either direction, then with the fewest hops, then with the lowest
-/// predecessor. This is Dijkstra's algorithm.
+/// Runs Dijkstra's algorithm from `root`, and returns the predecessor of each peer on its best
+/// path. The best path uses the fewest edges of `avoided` (in either direction). Ties go to the
+/// path with the fewest hops, and then to the lowest predecessor.
 fn search_avoiding(graph: &PeerGraph, root: u32, avoided: &PeerGraph) -> Vec<Option<u32>> {
     let mut parents = vec![None; graph.len()];
     let mut costs = vec![(u32::MAX, u32::MAX); graph.len()];
@@ -456,6 +457,7 @@ mod tests {
             full_mesh_limit: None,
             signature: None,
         };
+
         let own_summary = links.iter().find(|l| l.0 == own).map(summary).unwrap();
         let mut peers = TopologyTable::new(own_summary);
         peers.apply(links.iter().map(summary).collect());
@@ -466,7 +468,7 @@ mod tests {
         hops.iter().map(|n| char::from(n.to_bytes()[5])).collect()
     }
 
-    /// Worked example of wire.md 4.4.
+    /// The computed routes match the worked example in wire.md 4.4.
     #[test]
     fn worked_example() {
         let links = [
@@ -476,6 +478,7 @@ mod tests {
             ('D', "BCE"),
             ('E', "D"),
         ];
+
         for (own, unicast, broadcast) in [
             ('A', "-BCBB", ["BC", "C", "B", "", ""]),
             ('B', "A-ADD", ["D", "AD", "", "A", "A"]),
@@ -513,6 +516,7 @@ mod tests {
             let all: Vec<char> = ('A'..='Z').take(count).collect();
             let mut links: BTreeMap<char, String> =
                 all.iter().map(|c| (*c, String::new())).collect();
+
             for (at, a) in all.iter().enumerate() {
                 for b in all.get(at + 1..).unwrap() {
                     if !rng.random_bool(0.3) {
@@ -522,6 +526,7 @@ mod tests {
                     links.get_mut(b).unwrap().push(*a);
                 }
             }
+
             let links: Vec<(char, &str)> = links.iter().map(|(c, to)| (*c, to.as_str())).collect();
             let trees: BTreeMap<PeerName, BTreeMap<PeerName, BroadcastTree>> = all
                 .iter()
@@ -532,6 +537,7 @@ mod tests {
                     )
                 })
                 .collect();
+
             for (own, trees_here) in &trees {
                 for (origin, tree) in trees_here {
                     let senders: Vec<PeerName> = trees
@@ -549,13 +555,15 @@ mod tests {
         }
     }
 
-    /// Lower-case letters stand for connections that are reported, but not established.
+    /// In the topology given here, a lower-case letter is a connection that is reported but not
+    /// established.
     #[test]
     fn data_requires_both_ends_and_gossip_one() {
         let mut routes = Routes::compute(
             &peers('A', &[('A', "Bc"), ('B', "a"), ('C', "A")]),
             name('A'),
         );
+
         assert_eq!(routes.next_hop(name('B'), Edges::Established), None);
         assert_eq!(routes.next_hop(name('C'), Edges::Established), None);
         assert_eq!(routes.next_hop(name('B'), Edges::All), Some(name('B')));
@@ -579,6 +587,7 @@ mod tests {
             ('D', "BCE"),
             ('E', "D"),
         ];
+
         let routes = Routes::compute(&peers('A', &links), name('A'));
         assert_eq!(routes.weights(), [(name('B'), 3), (name('C'), 1)]);
         assert_eq!(routes.gossip_entries(), 5);

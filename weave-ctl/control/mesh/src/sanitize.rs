@@ -3,8 +3,8 @@
 
 use std::borrow::Cow;
 
-/// Target of log events that anybody who reaches a port can cause. The daemon logs only a few of
-/// them.
+/// Log target for events that anyone who can reach a port can trigger. The daemon rate-limits these
+/// events.
 pub const STRANGER: &str = "stranger";
 
 /// Decodes UTF-8 and replaces every character that a terminal would interpret or hide by U+FFFD:
@@ -36,6 +36,7 @@ mod tests {
         for good in ["", "host-1", "Größe 漢字 🐇"] {
             assert!(matches!(printable(good.as_bytes()), Cow::Borrowed(text) if text == good));
         }
+
         let evil = "evil\x1b[31mRED\x1b[0m\nnext\r\u{9b}2J\u{202e}txt\u{7f}";
         let output = printable(evil.as_bytes());
         assert_eq!(

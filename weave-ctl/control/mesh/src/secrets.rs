@@ -10,7 +10,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 
 /// Upper bound of the stack that one cryptographic operation uses, in bytes.
 const USED_STACK: usize = 16 << 10;
-/// The same for a step of a TLS handshake.
+/// Upper bound of the stack that one step of a TLS handshake uses, in bytes.
 const USED_TLS_STACK: usize = 64 << 10;
 
 /// Source of secrets for a state machine.
@@ -18,7 +18,7 @@ const USED_TLS_STACK: usize = 64 << 10;
 pub enum SecretSource {
     /// The operating system, which is asked for each secret.
     System,
-    /// Repeatable numbers, which protect nothing.
+    /// Seeded generator for tests and the simulator. Its output is predictable, and not secure.
     #[cfg(feature = "testing")]
     Simulated(SmallRng),
 }

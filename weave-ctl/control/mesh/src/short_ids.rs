@@ -1,4 +1,8 @@
 //! Ownership of short IDs, the 12-bit numbers that identify peers in VXLAN headers (wire.md 1.4).
+//!
+//! Each peer picks its own short ID, so two peers can claim the same one. `ShortIds` records all
+//! claims and decides which peer owns each ID. A `ClaimEffect` tells the caller what a change
+//! means.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +22,7 @@ struct ShortIdSlot {
 /// Consequences of a change of the table.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ClaimEffect {
-    /// The short ID has a new owner, or none, or its first one.
+    /// True if the owner of the short ID has changed, including from or to having no owner.
     pub(crate) changed: bool,
     /// Peer that should pick a new short ID: it has lost this one, or a peer with a lower name
     /// claims it.
@@ -31,14 +35,14 @@ pub(crate) struct ClaimEffect {
 /// This table prefers the local peer and its neighbours: traffic continues to reach them, however
 /// many peers an attacker invents.
 ///
-/// With host keys, a peer that has derived its ID from its name takes precedence over both rules. A
-/// member cannot change its name, so it can displace another one only once.
+/// With host keys, a peer whose ID is derived from its name takes precedence over both rules. A
+/// member cannot change its name, so it cannot keep chasing another member from one ID to the next.
 #[derive(Debug, Clone)]
 pub(crate) struct ShortIds {
     slots: Vec<ShortIdSlot>,
     /// The local peer and its neighbours.
     near: BTreeSet<PeerName>,
-    /// Whether [`derived`] IDs prevail.
+    /// Whether a claim to an ID that is [`derived`] from the peer's name wins over other claims.
     pub(crate) prefers_derived: bool,
 }
 
@@ -70,7 +74,8 @@ impl ShortIds {
         self.slots.get(usize::from(id.get()))?.owner
     }
 
-    /// Returns the rank of a claim on hosts to which neither claimant is near. The lowest prevails.
+    /// Returns the rank of a claim as seen by a host that is not a neighbour of any claimant. The
+    /// lowest rank wins.
     fn common_rank(&self, id: ShortId, peer: PeerName) -> (bool, PeerName) {
         (
             self.prefers_derived && derived(peer).all(|own| own != id),
@@ -88,7 +93,8 @@ impl ShortIds {
     pub(crate) fn claim(&mut self, id: ShortId, peer: PeerName) -> ClaimEffect {
         let owner = self.owner(id);
         let changed = owner.is_none_or(|owner| self.rank(id, peer) < self.rank(id, owner));
-        // An owner that keeps the ID here may lose it on other hosts.
+        // Tell the current owner to pick a new ID even if it keeps this one here, when it would
+        // lose on other hosts.
         let displaced = owner
             .filter(|owner| changed || self.common_rank(id, peer) < self.common_rank(id, *owner));
 
@@ -203,12 +209,13 @@ impl ShortIds {
         ShortId::new(*all.choose(rng)? as u64)
     }
 
-    /// Returns a free short ID that prevails for this peer, if derived ones do.
+    /// Returns a free short ID that is derived from the peer's name; `None` if derived IDs have no
+    /// precedence.
     pub(crate) fn pick_derived(&self, peer: PeerName) -> Option<ShortId> {
         derived(peer).find(|id| self.prefers_derived && self.owner(*id).is_none())
     }
 
-    /// Picks a random free short ID, if possible of [`ShortId::PREFERRED`]; `None` if all are
+    /// Picks a random free short ID, if possible from [`ShortId::PREFERRED`]; `None` if all are
     /// taken.
     pub(crate) fn pick_free(&self, rng: &mut SmallRng) -> Option<ShortId> {
         self.pick_free_in(ShortId::PREFERRED, rng)
@@ -235,7 +242,7 @@ mod tests {
         PeerName::from_u64(n).unwrap()
     }
 
-    /// Rows of the table in wire.md 1.4.
+    /// Claims and releases change the owner as specified by the table in wire.md 1.4.
     #[test]
     fn events() {
         let id = ShortId::new(0).unwrap();
@@ -244,6 +251,7 @@ mod tests {
             changed: true,
             ..ClaimEffect::default()
         };
+
         assert_eq!(table.claim(id, peer(5)), only_changed, "first claim");
         assert_eq!(
             table.claim(id, peer(7)),
@@ -259,6 +267,7 @@ mod tests {
             "lower name wins"
         );
         assert_eq!(table.owner(id), Some(peer(3)));
+
         assert_eq!(
             table.release(id, peer(3)),
             ClaimEffect {
@@ -274,6 +283,7 @@ mod tests {
         );
         assert_eq!(table.release(id, peer(5)), only_changed, "no others: free");
         assert_eq!(table.owner(id), None);
+
         assert_eq!(
             table.claim(id, peer(9)),
             ClaimEffect {
@@ -292,6 +302,7 @@ mod tests {
         table.set_near(peer(9000), true, None);
         table.claim(id(7), peer(9000));
         table.claim(id(8), peer(9001));
+
         for n in 0..ShortId::COUNT as u64 {
             let effect = table.claim(id(n), peer(n + 1));
             assert_eq!(effect.displaced.is_some(), n == 7 || n == 8);
@@ -301,6 +312,7 @@ mod tests {
             (Some(peer(9000)), Some(peer(9)))
         );
         assert!(table.is_contested(id(7), peer(9000)));
+
         // A peer that connects gets its short ID back.
         assert!(table.set_near(peer(9001), true, Some(id(8))).changed);
         assert_eq!(table.owner(id(8)), Some(peer(9001)));
@@ -308,6 +320,7 @@ mod tests {
         assert!(
             (0..100).all(|_| ![id(7), id(8)].contains(&table.pick_indirect(&mut rng).unwrap()))
         );
+
         assert!(table.set_near(peer(9001), false, Some(id(8))).changed);
         assert_eq!(table.owner(id(8)), Some(peer(9)));
     }
@@ -334,6 +347,7 @@ mod tests {
         for n in 0..4095 {
             table.claim(ShortId::new(n).unwrap(), peer(n + 1));
         }
+
         assert_eq!(table.pick_free(&mut rng), ShortId::new(4095));
         table.claim(ShortId::new(4095).unwrap(), peer(1));
         assert_eq!(table.pick_free(&mut rng), None);

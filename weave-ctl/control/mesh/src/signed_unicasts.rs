@@ -1,5 +1,5 @@
-//! Signatures of unicasts that other peers relay, in a locked cluster (wire.md 13.10). A
-//! neighbour's own unicasts need none, as its connection is authenticated.
+//! Signatures on relayed unicasts, in a cluster that requires host keys (wire.md 13.10). Unicasts
+//! from a direct neighbour need no signature, because the connection is authenticated.
 //!
 //! ```text
 //! message | UID of the source (8) | UID of the destination (8) | sequence number (8) | signature of all that (64)
@@ -22,8 +22,8 @@ const PROCESSES: usize = 4;
 #[derive(Debug, Default)]
 pub(crate) struct ReplayWindows {
     last_sent: u64,
-    /// Latest processes of each source by UID, oldest first, each with the highest numbers
-    /// received.
+    /// For each source peer, the UIDs of its most recent processes, oldest first. Each comes with
+    /// the highest sequence numbers received from that process.
     received: BTreeMap<PeerName, VecDeque<(u64, BTreeSet<u64>)>>,
 }
 
@@ -33,7 +33,8 @@ impl ReplayWindows {
         self.received.retain(|peer, _| keep(*peer));
     }
 
-    /// Notes a unicast, and returns whether it is certainly new.
+    /// Records the sequence number of a unicast. Returns false if it is a replay, or too old to
+    /// tell.
     fn is_new(&mut self, source: PeerName, uid: u64, number: u64) -> bool {
         let processes = self.received.entry(source).or_default();
         let Some((_, numbers)) = processes.iter_mut().find(|(known, _)| *known == uid) else {
@@ -106,6 +107,7 @@ mod tests {
     fn a_unicast_counts_once_even_if_others_overtake_it() {
         let source = PeerName::from_u64(1).unwrap();
         let mut replays = ReplayWindows::default();
+
         for number in (2..=WINDOW as u64).chain([1, 1000]) {
             assert!(replays.is_new(source, 7, number));
         }
@@ -113,6 +115,7 @@ mod tests {
             replays.is_new(source, 8, 5),
             "a new process counts from the start"
         );
+
         for number in [0, 1, 2, 5, 1000] {
             assert!(!replays.is_new(source, 7, number));
         }

@@ -33,7 +33,8 @@ impl<'de> Deserialize<'de> for Signature {
     }
 }
 
-/// Kind of signed bytes. It is signed too, so that no signature is valid for another kind.
+/// Kind of data being signed. It is part of the signed message, so that a signature cannot be
+/// reused for another kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SignedSubject {
     /// Record of the topology.
@@ -48,10 +49,10 @@ pub enum SignedSubject {
     Multicast,
 }
 
-/// Key of this host, and those of the members.
+/// Access to this host's private key and to the public keys of the cluster's members.
 pub trait MemberKeys: Debug + Send + Sync {
-    /// Returns whether only signed records count. Hosts sign before that, so that the lock
-    /// interrupts nothing.
+    /// Returns whether the cluster is *locked*, meaning that only signed records are accepted.
+    /// Hosts start signing before the lock, so that locking causes no interruption.
     fn is_locked(&self) -> bool;
     /// Returns whether a member or an admin has this name.
     fn is_member(&self, peer: PeerName) -> bool;

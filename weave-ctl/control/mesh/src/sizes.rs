@@ -2,7 +2,7 @@
 
 use super::core::Mesh;
 
-/// Numbers of items held by a mesh.
+/// Numbers of items stored by a mesh.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct MeshSizes {
     /// Peers in the topology, including this one.
@@ -11,7 +11,7 @@ pub struct MeshSizes {
     pub links: usize,
     /// Connections of this peer.
     pub connections: usize,
-    /// Addresses that are dialled or to be dialled.
+    /// Addresses that are being dialled or waiting to be.
     pub targets: usize,
     /// Messages queued on all connections.
     pub messages: usize,

@@ -41,13 +41,14 @@ pub struct ConnectionStatus {
     /// True if this peer dialled or will dial.
     pub outbound: bool,
     pub state: ConnectionState,
-    /// `failed`, `retrying`: reason why the latest attempt or connection ended.
+    /// Reason why the latest attempt or connection ended. Set in the states `failed` and
+    /// `retrying`.
     pub error: Option<ConnectionError>,
-    /// `failed`: time of the next attempt.
+    /// Time of the next attempt. Set in the state `failed`.
     pub retry: Option<NextRetry>,
-    /// `established`, `pending`: name and nickname of the remote.
+    /// Name and nickname of the remote. Set in the states `established` and `pending`.
     pub remote: Option<(PeerName, String)>,
-    /// `established`, `pending`: connection number of the driver.
+    /// Local number of the connection. Set in the states `established` and `pending`.
     pub conn: Option<ConnId>,
     /// True if the connection runs in UDP (wire.md 14.8).
     pub is_over_udp: bool,
@@ -159,8 +160,8 @@ impl Mesh {
         self.peers.short_ids().owner(id)
     }
 
-    /// Returns a peer's short ID if the peer owns it. Frames with a contested ID would reach
-    /// another peer.
+    /// Returns a peer's short ID, but only if the peer owns it. If another peer owns the same ID,
+    /// frames sent to it would reach that peer instead.
     #[must_use]
     pub fn short_id_of(&self, peer: PeerName) -> Option<ShortId> {
         let id = self.peers.get(peer)?.short_id?;

@@ -1,4 +1,7 @@
-//! Topology payload: peers and their connections (wire.md 3.5.3).
+//! Topology records, and their encoding in Weave Net's gob format (wire.md 3.5.3).
+//!
+//! Each peer publishes a `PeerSummary` about itself, with a `ConnectionSummary` for each of its
+//! connections. Together, these records are the topology.
 
 use std::net::SocketAddr;
 
@@ -13,7 +16,7 @@ use super::signing::Signature;
 pub struct PeerSummary {
     pub name: PeerName,
     pub nickname: String,
-    /// Identifier of the peer's process; 0 for a placeholder, of which only the name is known.
+    /// Identifier of the peer's process; 0 for a placeholder record, which contains only the name.
     pub uid: u64,
     /// Version, incremented by the peer on each change.
     pub version: u64,
@@ -21,12 +24,12 @@ pub struct PeerSummary {
     pub short_id: Option<ShortId>,
     /// Connections as reported by this peer; sorted by name in records stored by the mesh.
     pub connections: Vec<ConnectionSummary>,
-    /// Addresses at which the peer says that it listens. Weave Net's format has no room for them.
+    /// Addresses at which the peer says that it listens. Weave Net's format has no field for them.
     pub addresses: Vec<SocketAddr>,
     /// Largest number of peers with which the peer wants a full mesh; `None` for any number, as in
     /// Weave Net's format.
     pub full_mesh_limit: Option<u32>,
-    /// Signature of the peer's host key. Weave Net's format has no room for it either.
+    /// Signature made with the peer's host key. Weave Net's format has no field for it.
     pub signature: Option<Signature>,
 }
 
@@ -98,7 +101,7 @@ pub struct ConnectionSummary {
     /// True if the reporting peer has established the connection.
     pub established: bool,
     /// True if the reporting peer opened the connection for its traffic in a partial mesh. Weave
-    /// Net's format has no room for it.
+    /// Net's format has no field for this flag.
     pub on_demand: bool,
 }
 

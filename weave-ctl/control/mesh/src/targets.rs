@@ -36,9 +36,9 @@ pub(crate) const FIRST_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) const LONGEST_INTERVAL: Duration = Duration::from_secs(6 * 60);
 /// Longest interval for a remembered peer that is unreachable while other peers are connected.
 const LONGEST_REMEMBERED_INTERVAL: Duration = Duration::from_secs(3600);
-/// Longest interval for a direct peer that accepts no TCP connection while this peer is alone.
-/// Behind NAT, no other peer can end that state. It grows by a second for each direct peer, which
-/// limits the rate of attempts.
+/// Longest retry interval for a direct peer that does not answer while this host has no connections
+/// at all. It is short because a host behind NAT cannot be dialled, and must reconnect by itself.
+/// One second is added per direct peer, to limit the overall rate of attempts.
 const LONGEST_LONELY_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum time between two resets of the retry intervals because of network changes.
 const RETRY_SOON_INTERVAL: Duration = Duration::from_secs(10);
@@ -49,11 +49,11 @@ pub(crate) const MAX_DISCOVERED: usize = 4096;
 /// Maximum number of simultaneous attempts to discovered addresses, so that gossip cannot cause a
 /// flood of connections.
 const MAX_ATTEMPTS: usize = 128;
-/// Replaces [`MAX_ATTEMPTS`] when only the reserve of the connection limit is left, which lost
-/// peers may use.
+/// Lower [`MAX_ATTEMPTS`] that applies when the connection limit is nearly reached. Only lost peers
+/// are still dialled then.
 const MAX_RESERVE_ATTEMPTS: usize = 2;
 
-/// Fate of a connection whose handshake has succeeded.
+/// Outcome for a connection whose handshake has succeeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Admission {
     /// The connection is part of the mesh.
@@ -88,8 +88,9 @@ pub struct HostAddressFamilies {
 }
 
 impl HostAddressFamilies {
-    /// Returns whether the host has only the family that `addr` does not belong to. A host without
-    /// any family is still being configured, and excludes nothing.
+    /// Returns whether `addr` is unreachable because the host has only the other address family. A
+    /// host with neither family is probably still being configured, so no address is excluded for
+    /// it.
     fn excludes(self, addr: SocketAddr) -> bool {
         self.ipv4 != self.ipv6 && self.ipv4 != addr.is_ipv4()
     }
@@ -186,7 +187,7 @@ pub(crate) struct OpenConnection {
 /// End of an attempt or a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AttemptEnd {
-    /// No TCP connection came about.
+    /// The TCP connection could not be established.
     Unanswered,
     /// The handshake failed, or the connection was refused after it.
     Failed,
@@ -323,7 +324,8 @@ impl DialTargets {
             self.direct.retain(|d| d.text != peer.text);
             if let Some(target) = self.targets.get_mut(&self.address(&peer)) {
                 target.retry_now(now);
-                // A connected peer will not answer again, and would count as unreached.
+                // Keep the answer of a connected peer. It will not answer again, so it would
+                // otherwise count as never reached.
                 if target.state != TargetState::Connected {
                     target.answered = None;
                 }
@@ -366,7 +368,7 @@ impl DialTargets {
         self.is_alone = alone;
     }
 
-    /// Returns whether this host can reach addresses of this one's family.
+    /// Returns whether this host can reach addresses of the same family (IPv4 or IPv6) as `addr`.
     #[must_use]
     pub(crate) fn has_family_of(&self, addr: SocketAddr, links: &[OpenConnection]) -> bool {
         !self.families.excludes(addr)
@@ -392,7 +394,8 @@ impl DialTargets {
         {
             match target.state {
                 TargetState::Waiting => target.retry_now(now),
-                // A running attempt may still fail because of the old network state.
+                // Reset the back-off of an attempt in progress too, because it may still fail due
+                // to the old network.
                 _ => target.interval = FIRST_INTERVAL,
             }
         }
@@ -434,8 +437,8 @@ impl DialTargets {
             if target.answered.replace(by).is_none() {
                 self.dials.give_back(DIAL_RATE);
             }
-            // A connection's age counts from the scheduled time. A poll happens earlier than that,
-            // so the schedule is reset.
+            // A connection's age is measured from the scheduled time of its attempt. A poll runs
+            // ahead of that schedule, so move the scheduled time to now.
             if target.effort == DialEffort::Brief {
                 target.retry_now(now);
             }
@@ -545,6 +548,7 @@ impl DialTargets {
             !target.is_idle() || valid.contains(addr) || direct.contains(addr)
         });
 
+        let is_at_limit = self.limit > 0 && links.len() >= self.limit;
         let mut dial = Vec::new();
         for (addr, target) in &mut self.targets {
             if !target.is_idle() {
@@ -557,9 +561,9 @@ impl DialTargets {
 
             target.state = TargetState::Waiting;
             if target.is_due(now) {
-                // A lost peer is dialled even at the limit, or a partition would last. Admission
-                // makes room for it.
-                if self.limit > 0 && links.len() >= self.limit && !self.remembered.contains(addr) {
+                // Dial a lost peer even at the connection limit, because a partition would
+                // otherwise never heal. Another connection is closed to make room for it.
+                if is_at_limit && !self.remembered.contains(addr) {
                     target.error = Some(limit_reached(self.limit));
                     target.back_off(now, rng);
                 } else if !chosen.contains(addr)
@@ -592,8 +596,8 @@ impl DialTargets {
             .targets
             .values()
             .filter(|t| t.state == TargetState::Attempting);
-        // Only half of the room is used, because about as many peers dial this one as it dials
-        // itself.
+        // Use only half of the remaining connection slots, because about as many peers dial this
+        // host as it dials itself.
         let max_attempts = match room {
             0 => MAX_RESERVE_ATTEMPTS,
             _ => MAX_ATTEMPTS.min(room.div_ceil(2)),
@@ -663,7 +667,7 @@ impl DialTargets {
             let is_same_peer = answered.map_or(!peer.port_given, |name| name == link.remote);
             let has_dialled_us = !link.outbound && link.addr.ip() == addr.ip() && is_same_peer;
 
-            // Nor is a peer dialled that is already connected at another of its addresses.
+            // Also skip a peer that is already connected at another of its addresses.
             has_dialled_us || answered == Some(link.remote)
         })
     }
@@ -687,9 +691,9 @@ pub(crate) fn limit_reached(limit: usize) -> ConnectionError {
     )
 }
 
-/// Address at which a peer connected to another peer can be dialled (wire.md 5.1). Only plausible
-/// addresses are accepted, or other peers could make this one connect to anything: neither loopback
-/// nor link-local addresses, which mean something else on each host, and only known ports.
+/// Returns the address at which to dial a peer, given the address that another peer has `recorded`
+/// for its connection (wire.md 5.1). Loopback and link-local addresses and unknown ports are
+/// rejected, so that other peers cannot make this host connect to arbitrary services.
 #[must_use]
 pub(crate) fn dialable_address(
     recorded: &str,

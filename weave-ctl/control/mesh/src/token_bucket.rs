@@ -22,8 +22,8 @@ pub(crate) const RELAY_RATE: RefillRate = RefillRate {
     every: Duration::from_millis(5),
 };
 
-/// The same for unicasts about paths: five probes and five replies a second for each of 200 peers,
-/// and their key exchanges.
+/// Limit of relayed unicasts about paths, per neighbour. It allows five probes and five replies per
+/// second for each of 200 peers, plus their key exchanges.
 pub(crate) const PATHS_RELAY_RATE: RefillRate = RefillRate {
     burst: 2000,
     every: Duration::from_micros(400),
@@ -71,6 +71,7 @@ mod tests {
     #[test]
     fn a_burst_then_a_rate() {
         let mut limit = TokenBucket::new(Now::ZERO);
+
         let taken = |limit: &mut TokenBucket, at: u64| {
             let now = Now::from_millis(at);
             let mut count = 0;
@@ -79,6 +80,7 @@ mod tests {
             }
             count
         };
+
         assert_eq!(taken(&mut limit, 0), 2000);
         assert_eq!(taken(&mut limit, 4), 0);
         assert_eq!(

@@ -1,5 +1,6 @@
-//! When to open and close connections over UDP, which join peers behind different NATs (wire.md
-//! 14.8).
+//! Decides when to open and close mesh connections over UDP, which link peers behind different NATs
+//! (wire.md 14.8). A *coordinator* is a third host, connected to both peers, through which they can
+//! arrange hole punching.
 //!
 //! # States
 //! A peer in the topology is dialled at its *direct address*, where it answers probes. The address
@@ -7,8 +8,7 @@
 //!
 //! # Invariants
 //! - At most one dial to an address is in progress.
-//! - Nothing reaches a saved address while a host that could coordinate hole punching is in the
-//!   topology.
+//! - No datagram reaches a saved address while one of its coordinators is in the topology.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -23,16 +23,17 @@ use super::ConnId;
 use super::core::{Mesh, MeshCall, MeshOutput};
 use super::peers::MAX_PEERS;
 
-/// Address under which a connection over UDP appears in the topology. It is no socket address, so
-/// nobody dials it.
+/// Address under which a connection over UDP appears in the topology. It is not a valid socket
+/// address, so no peer dials it.
 pub const TOPOLOGY_ADDRESS: &str = "udp";
-/// Time that TCP gets before the peer with the lower name dials.
+/// How long the peer with the lower name waits for a TCP connection before it dials over UDP.
 const DIAL_DELAY: Duration = Duration::from_secs(2);
-/// Replaces [`DIAL_DELAY`] at the other end, which dials only if the first does not.
+/// Longer [`DIAL_DELAY`] for the peer with the higher name, which dials only if the other peer has
+/// not.
 const SECOND_DIAL_DELAY: Duration = Duration::from_secs(6);
-/// Longest delay between dials. A connection that lasts as long ends the back-off.
+/// Longest delay between dials. A connection that lasts this long resets the back-off.
 const MAX_DIAL_DELAY: Duration = Duration::from_secs(60);
-/// Time after its start by which a connection needs a direct address.
+/// A new connection is closed if its peer has not answered a UDP probe within this time.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for a coordinator to connect before a saved address is tried.
 const SEARCH_DELAY: Duration = Duration::from_millis(500);
@@ -42,18 +43,20 @@ const FAST_SEARCH: Duration = Duration::from_secs(60);
 /// Interval between later attempts, in seconds. They follow the wall clock, so that both ends keep
 /// in step.
 const STEP: i64 = 5;
-/// Interval at which the NAT is opened while a coordinator is there, in seconds.
+/// Interval, in seconds, at which this host refreshes its NAT mapping while a coordinator is
+/// reachable.
 const OPEN_STEP: i64 = 20;
 /// Time for which one end dials and the other only opens its NAT, in seconds. Then they swap.
 const TURN: i64 = 50;
-/// Part of its turn for which the dialling end may stay silent, in seconds. That frees its port if
-/// an early datagram has occupied it in a Linux router, which takes 30 s.
+/// Part of its turn during which the dialling end may stay silent, in seconds. A datagram that
+/// arrives too early can occupy this host's port in a Linux router, and that entry expires only
+/// after 30 s of silence.
 const SILENCE: i64 = 40;
-/// Time for which a host that has started since the last connection is silent in each turn.
-/// Afterwards its port is free, and its own datagrams keep it.
+/// For this long, a host that has restarted since the last connection stays silent in every turn.
+/// After that its port on the router is free, and its own datagrams keep the mapping alive.
 const SILENT_AFTER_START: Duration = Duration::from_secs(300);
-/// Other hosts have kept their port unless the router has restarted, and are silent only once in
-/// this many seconds.
+/// A host that has not restarted keeps its port on the router unless the router restarts. It
+/// therefore stays silent only once in this many seconds.
 const RARE_SILENCE: i64 = 3600;
 /// Maximum number of saved addresses.
 const MAX_SAVED: usize = 256;
@@ -82,7 +85,7 @@ pub struct SavedAddress {
 /// Address at which a peer answers probes.
 struct DirectUdpAddress {
     address: SocketAddr,
-    /// Number of dials since a connection has lasted.
+    /// Number of dials since the last long-lived connection. It determines the back-off.
     dials: u32,
     dial_at: Option<Now>,
 }
@@ -101,8 +104,9 @@ pub(super) struct UdpPeers {
     has_unsaved: bool,
     searches: BTreeMap<PeerName, SavedAddressSearch>,
     dialling: BTreeSet<SocketAddr>,
-    /// Connections whose remote process has been seen in the topology. Until then, another UID
-    /// there is an earlier process.
+    /// Connections whose remote UID has appeared in the topology. After that, a different UID in
+    /// the topology means that the peer has restarted. Before, it is just the record of an earlier
+    /// process.
     published: BTreeSet<ConnId>,
     /// Time at which [`Mesh::poll_udp`] is due.
     pub(super) deadline: Option<Now>,
@@ -144,8 +148,8 @@ impl Mesh {
         self.connections.get(conn).is_some_and(|c| c.is_over_udp)
     }
 
-    /// Returns whether a peer has a TCP connection. One over UDP does not end the attempts to make
-    /// one.
+    /// Returns whether this host has a TCP connection to `peer`. A peer that is connected only over
+    /// UDP is still dialled over TCP.
     pub(super) fn has_tcp_connection(&self, peer: PeerName) -> bool {
         self.connections
             .with_peer(peer)
@@ -175,8 +179,8 @@ impl Mesh {
             self.udp.direct.insert(peer, direct);
         }
 
-        // Without a relay, the peer leaves the topology with its connection, and only the saved
-        // address is dialled.
+        // Keep the saved address up to date. If no relay exists, the peer leaves the topology when
+        // its connection closes, and the saved address is then the only one to dial.
         if let Some((saved, address)) = self.udp.saved.get_mut(&peer).zip(address) {
             self.udp.has_unsaved |= saved.address != address;
             saved.address = address;
@@ -376,7 +380,8 @@ impl Mesh {
             let is_own_turn = is_first_turn == (self.config.name < peer);
             let is_silent = may_have_lost_port && call.unix_now.rem_euclid(TURN) < SILENCE;
 
-            // The open NAT also lets in a peer that cannot reach the coordinator.
+            // If a coordinator is reachable or it is the peer's turn to dial, only keep the NAT
+            // mapping open. That also lets the peer in if it cannot reach the coordinator.
             if has_coordinator || (!is_fast && !is_own_turn) {
                 self.out.push(MeshOutput::OpenUdp { target });
             } else if is_fast || !is_silent {

@@ -1,6 +1,6 @@
-//! The names that a member of a cluster with host keys may have (control.md 2.10). Every host
-//! stores and relays all signed entries, and answers only with the authorized ones, so that the
-//! order in which entries and grants arrive does not matter.
+//! Rules for the DNS names that each member may register in a cluster with host keys (control.md
+//! 2.10). Every host stores and relays all signed entries, but answers queries only with the
+//! authorized ones. That way, the order in which entries and grants arrive does not matter.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -23,11 +23,11 @@ const TOP_LEVEL_DOMAINS: [&str; 13] = [
     "org",
 ];
 
-/// Reason why a host's name or address is not authorized, with the grant that the host lacks.
+/// Reason why a host's name or address is not authorized, with the grant that the host would need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NameRefusal {
     Address(IpNetwork),
-    /// The name is on the default network, has dots, and is given without the local domain.
+    /// The name is on the default network and contains dots. The value omits the local domain.
     Domain(String),
     Network(String),
     Project(String),
@@ -42,14 +42,15 @@ pub struct NameAuthority {
     pub allowed: Arc<AllowedAddresses>,
 }
 
-/// Returns whether `NAME.SUFFIX` is likely to be a name of the Internet, or of a company. `suffix`
-/// is in lower case.
+/// Returns whether `NAME.SUFFIX` is likely to be an Internet or corporate DNS name. `suffix` is in
+/// lower case.
 pub(crate) fn is_public_suffix(suffix: &str) -> bool {
     let is_country = suffix.len() == 2 && suffix.bytes().all(|byte| byte.is_ascii_alphabetic());
     is_country || suffix.contains('.') || TOP_LEVEL_DOMAINS.contains(&suffix)
 }
 
-/// Returns whether an address means something else on each host, or no single interface.
+/// Returns whether an address is unspecified, loopback, link-local, multicast or broadcast. Such an
+/// address does not identify one particular container.
 fn is_special(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(ip) => {
@@ -69,7 +70,8 @@ fn is_special(address: IpAddr) -> bool {
 }
 
 impl NameAuthority {
-    /// Checks that a host's names may lead to an address. Those of an admin may lead anywhere.
+    /// Checks that the host `origin` may register names that resolve to `address`. An admin may use
+    /// any address.
     ///
     /// # Errors
     /// If the address is not the host's.
@@ -79,7 +81,7 @@ impl NameAuthority {
             return Ok(());
         }
 
-        // Not even a router that was granted 0.0.0.0/0 has these.
+        // Refuse special addresses even for a router that was granted 0.0.0.0/0.
         if is_special(address) {
             return Err(NameRefusal::Never);
         }
@@ -92,18 +94,20 @@ impl NameAuthority {
     /// Checks that an entry is authorized. `domain` is the local domain.
     ///
     /// # Errors
-    /// If the entry is outside its origin's scope, could hide a name of the Internet, or leads to
-    /// another's address.
+    /// If the entry is outside its origin's scope, could shadow an Internet name, or resolves to
+    /// another host's address.
     pub fn check(&self, id: &DnsEntryId, domain: &str) -> Result<(), NameRefusal> {
         let host = self.members.get(id.origin()).ok_or(NameRefusal::Never)?;
         let scope = id.scope();
-        // Such entries would be answered to every project.
+        // Refuse entries in Weave Net's format, which carry no project and would be visible to
+        // every project.
         if scope == NameScope::WeaveNet {
             return Err(NameRefusal::Never);
         }
 
         let Some(head) = strip_domain(id.lower(), domain) else {
-            // Another name would be the answer to reverse lookups.
+            // Refuse names outside the local domain, because reverse lookups would return them.
+            // Only an admin may register the domain itself.
             if !id.lower().eq_ignore_ascii_case(domain) || host.role != HostRole::Admin {
                 return Err(NameRefusal::Never);
             }
@@ -120,8 +124,9 @@ impl NameAuthority {
             return Err(NameRefusal::Network(network.name.to_string()));
         }
 
-        // Through the search list, `example.com.weave.local` stands for `example.com`. On a named
-        // network, the lookup decides who gets such a name.
+        // A dotted name on the default network needs a grant, because a resolver's search list
+        // turns a query for `example.com` into `example.com.weave.local`. On a named network, this
+        // is checked at lookup time instead.
         if let (None, Some((_, suffix))) = (id.tags().network, head.split_once('.')) {
             let is_full_name = scope.project() == Some(suffix) && !is_public_suffix(suffix);
             if !is_full_name && !host.may_shadow(head) {

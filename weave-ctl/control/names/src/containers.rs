@@ -22,8 +22,8 @@ use crate::resolve::{spells, splits};
 use crate::search::SearchList;
 use crate::zone::wire;
 
-/// Time for which the names of a new interface are awaited. Docker never describes some, such as
-/// those of Swarm's load balancers.
+/// How long queries wait for the names of a new interface. Docker never describes some interfaces,
+/// such as those of Swarm's load balancers.
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Sender of a query.
@@ -31,11 +31,12 @@ const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(20);
 pub enum DnsClient {
     /// This host.
     Host,
-    /// Whoever has this source address.
+    /// Client identified only by the source address of its query.
     Address(IpAddr),
-    /// Container in which the server runs, see [`DnsClient::container`].
+    /// Container in whose network namespace the DNS server listens; see [`DnsClient::container`].
     Container(u64),
-    /// Container in which the server runs, and which Docker has not described yet.
+    /// Container in whose network namespace the DNS server listens, but which Docker has not
+    /// described yet.
     Unknown,
 }
 
@@ -63,33 +64,34 @@ pub struct Container {
     pub search: Option<SearchList>,
     /// DNS servers that the user has chosen for it (`docker run --dns`).
     pub nameservers: Vec<IpAddr>,
-    /// Servers that Docker's server asks from the host about outside names; none if that is not
-    /// known.
+    /// Upstream servers to which Docker forwards this container's queries for external names; empty
+    /// if unknown.
     pub forwarders: Vec<IpAddr>,
 }
 
-/// Further name by which one container knows another (`docker run --link`).
+/// Alias by which one container refers to another (`docker run --link`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContainerLink {
     pub alias: String,
     pub target: String,
-    /// Whether the target is a service of the container's own project, and not whatever has that
-    /// name.
+    /// Whether `target` must be a service of the container's own project, rather than any container
+    /// with that name.
     pub is_service: bool,
 }
 
-/// Place of a container on one Docker network.
+/// A container's membership in one Docker network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetworkMembership {
     /// Name of the network.
     pub network: String,
-    /// Names that the other members know it by, its own first.
+    /// Names by which other containers on the network know this container. The first is the
+    /// container's name.
     pub names: Vec<String>,
     pub addresses: Vec<IpAddr>,
     pub links: Vec<ContainerLink>,
     /// Whether the network has one of weave's drivers.
     pub is_weave: bool,
-    /// Whether Docker reports a gateway, which its internal networks lack.
+    /// Whether Docker reports a gateway. Internal networks have none.
     pub has_gateway: bool,
     /// Value of `gw-priority`. Networks with a higher one are searched first.
     pub priority: i64,
@@ -100,7 +102,8 @@ pub struct NetworkMembership {
 pub struct Containers {
     all: HashMap<u64, Container>,
     by_address: HashMap<IpAddr, Vec<u64>>,
-    /// Containers with the position of the membership, by lower-cased name in wire format.
+    /// Maps each lower-case name in wire format to the keys of the containers that have it, each
+    /// with an index into that container's `networks`.
     by_name: HashMap<Box<[u8]>, Vec<(u64, usize)>>,
     by_id: HashMap<String, Vec<u64>>,
     /// Names that containers have had on Docker's networks.
@@ -137,7 +140,8 @@ impl Container {
     }
 }
 
-/// Removes the values of a key that `is_gone` selects, and with the last one the key.
+/// Removes the values under `key` for which `is_gone` returns true, and removes the key if none are
+/// left.
 fn unlist<K: std::hash::Hash + Eq, V>(
     index: &mut HashMap<K, Vec<V>>,
     key: &K,
@@ -187,7 +191,8 @@ impl Containers {
         self.all.insert(key, container);
     }
 
-    /// Returns the container that has sent a query. Of two with one address, the later one has it.
+    /// Returns the container that sent a query. If two containers have the same address, the newer
+    /// one is returned.
     pub fn find(&self, querier: DnsClient) -> Option<&Container> {
         match querier {
             DnsClient::Address(address) => self.all.get(self.by_address.get(&address)?.last()?),
@@ -207,7 +212,8 @@ impl Containers {
         }
     }
 
-    /// Returns the first weave address of the container that asks, whichever address it asks from.
+    /// Returns the first weave address of the querying container, regardless of the query's source
+    /// address.
     #[must_use]
     pub fn weave_address_of(&self, querier: DnsClient) -> Option<IpAddr> {
         self.parts(self.find(querier)?)
@@ -267,8 +273,9 @@ impl Containers {
         }
     }
 
-    /// Notes that the interface with this key and address is about to get names. Queries for
-    /// unknown names on its network wait until [`Self::mark_described`], or until it is removed.
+    /// Records that the interface with this key and address is about to get its names. Queries for
+    /// unknown names on its network are delayed until [`Self::mark_described`] is called or the
+    /// interface is removed.
     pub fn await_description(&mut self, key: &str, address: IpAddr) {
         self.undescribed
             .insert(hash(key.as_bytes()), (address, Instant::now()));
@@ -279,7 +286,7 @@ impl Containers {
         self.undescribed.remove(&hash(key.as_bytes()));
     }
 
-    /// Returns the addresses whose names are awaited.
+    /// Returns the addresses of new interfaces whose names are not registered yet.
     pub(crate) fn undescribed(&self) -> impl Iterator<Item = IpAddr> {
         self.undescribed
             .values()
@@ -302,16 +309,17 @@ impl Containers {
     /// Returns the Docker networks on which a container has a name, which is given as for
     /// [`Self::has_name`].
     fn networks_with(&self, head: &[u8]) -> impl Iterator<Item = &str> {
-        let holders = self.by_name.get([head, &[0]].concat().as_slice());
+        let owners = self.by_name.get([head, &[0]].concat().as_slice());
 
-        holders.into_iter().flatten().filter_map(|(key, position)| {
+        owners.into_iter().flatten().filter_map(|(key, position)| {
             let membership = self.all.get(key)?.networks.get(*position)?;
             Some(membership.network.as_str())
         })
     }
 
-    /// Returns the addresses of a lower-cased name, in wire format without the final zero, on a
-    /// network of another driver. With a `scope`, other containers are left out.
+    /// Returns the addresses that the name `head` has on a Docker network that does not use weave's
+    /// driver. `head` is in lower-case wire format, without the final zero. If `scope` is given,
+    /// only that project's containers count.
     pub(crate) fn addresses_on(
         &self,
         network: &str,

@@ -1,7 +1,7 @@
 //! DNS entry: one name with one address, and the version that decides between two states of it
 //! (control.md 2.1).
 //!
-//! `DnsEntryId` identifies an entry and `DnsEntryState` holds its version. Weave Net's format has
+//! `DnsEntryId` identifies an entry and `DnsEntryState` stores its version. Weave Net's format has
 //! no fields for an entry's `NameScope` and `EntryTags`, so both are appended to the container ID
 //! as text.
 
@@ -24,7 +24,7 @@ pub(crate) const MAX_ID: usize = 720;
 /// are rejected.
 pub(crate) const MAX_VERSION: u64 = (1 << 48) - 1;
 
-/// End of the hostname in messages if the address is part of it.
+/// Suffix that marks a gossiped hostname as having an address encoded in it.
 const IPV6_SUFFIX: &str = ".ip6.";
 
 /// Text between the container ID and the project in messages (control.md 2.9).
@@ -61,8 +61,8 @@ impl NameScope {
         }
     }
 
-    /// Returns the container ID in messages, with the scope appended. The two travel together, so
-    /// that no host ever takes a name for one of another scope.
+    /// Returns the container ID with the scope appended, as it is sent in gossip. Keeping both in
+    /// one field ensures that no host ever assigns a name to the wrong scope.
     #[must_use]
     pub fn mark(&self, container: &str) -> String {
         match self {
@@ -85,16 +85,16 @@ impl NameScope {
     }
 }
 
-/// Whether a container should get clients.
+/// Whether DNS should direct clients to a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Readiness {
     Ready,
-    /// It is starting, unhealthy, paused or stopping.
+    /// The container is starting, unhealthy, paused or stopping.
     Unready,
 }
 
-/// Properties of an entry whose text follows the result of [`NameScope::mark`], so that a name
-/// never arrives without them.
+/// Extra properties of an entry. In gossip they are appended to the container ID, after the scope
+/// ([`NameScope::mark`]), so that a name never arrives without them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EntryTags {
     /// Network of the address; `None` for the default network.
@@ -104,7 +104,7 @@ pub struct EntryTags {
     /// Whether this is the name of the container's Compose service on a named network, and not just
     /// an alias.
     pub is_service: bool,
-    /// See [`Readiness::Unready`].
+    /// Whether the container is starting, unhealthy, paused or stopping ([`Readiness::Unready`]).
     pub is_unready: bool,
 }
 
@@ -150,7 +150,7 @@ impl EntryTags {
         })
     }
 
-    /// Returns the container ID in messages.
+    /// Returns the container ID with the scope and these tags appended, as it is sent in gossip.
     #[must_use]
     pub fn mark(&self, container: &str, scope: &NameScope) -> String {
         format!("{}{self}", scope.mark(container))
@@ -189,7 +189,7 @@ pub struct DnsEntryId {
     /// Hostname in lower case.
     lower: Arc<str>,
     origin: PeerName,
-    /// Container ID, see [`NameScope::mark`].
+    /// Container ID with the scope and tags appended; see [`NameScope::mark`].
     container: String,
     addr: IpAddr,
     hostname: Arc<str>,
@@ -222,7 +222,8 @@ impl DnsEntryId {
             hostname,
         };
 
-        // The hostname is longer in messages if the address is an IPv6 address.
+        // Check the length again for the gossiped form of the hostname, which may have the address
+        // appended.
         zone::wire(&id.wire_form().1).is_some().then_some(id)
     }
 
@@ -322,7 +323,7 @@ impl DnsEntryId {
             .map_or(&self.container, |(id, _)| id)
     }
 
-    /// Returns the container ID as messages have it, see [`NameScope::mark`].
+    /// Returns the container ID with the scope and tags appended, as it is sent in gossip.
     #[must_use]
     pub fn marked_container(&self) -> &str {
         &self.container
@@ -437,10 +438,12 @@ mod tests {
         let addr: IpAddr = "fd00:1::5".parse().unwrap();
         let entry = DnsEntryId::new("c", origin, addr, "Db.weave.local.").unwrap();
         let name = "Db.weave.local.fd000001000000000000000000000005.ip6.";
+
         assert_eq!(entry.wire_form(), (0, name.into()));
         assert_eq!(id("c", 1, 0, name), Some(entry.clone()));
         assert_eq!(entry.key(), id("c", 1, 0, name).unwrap().key());
-        // Everything else is an ordinary name.
+
+        // Hostnames that only resemble the encoded form are treated as ordinary names.
         for other in [
             "db.weave.local.FD000001000000000000000000000005.ip6.",
             "db.weave.local.+d000001000000000000000000000005.ip6.",
@@ -450,7 +453,8 @@ mod tests {
             assert_eq!(id("c", 1, 0, other).unwrap().hostname(), other);
         }
         assert_eq!(id("c", 1, 1, name).unwrap().hostname(), name);
-        // Too long for a message.
+
+        // This name fits with an IPv4 address, but is too long once an IPv6 address is appended.
         let long = format!("{0}.{0}.{0}.{1}.", "a".repeat(63), "a".repeat(40));
         assert!(DnsEntryId::new("c", origin, [10, 0, 0, 1].into(), &long).is_some());
         assert_eq!(DnsEntryId::new("c", origin, addr, &long), None);
@@ -461,6 +465,7 @@ mod tests {
         let marked = "c#ns=shop#net=Back.1,10.40.0.0/22#internal#primary#unready";
         let name = "db.weave.local.00000000000000000000ffff0a280001.ip6.";
         let entry = id(marked, 1, 0, name).unwrap();
+
         assert_eq!(entry.ip(), IpAddr::from([10, 40, 0, 1]));
         assert_eq!(entry.wire_form(), (0, name.into()));
         assert_eq!(entry.tags().mark(entry.container(), &entry.scope()), marked);
@@ -479,6 +484,7 @@ mod tests {
             id("a", 2, 1, "one.weave.local."),
         ]
         .map(Option::unwrap);
+
         ids.sort();
         let text: Vec<String> = ids
             .iter()
@@ -491,12 +497,14 @@ mod tests {
                 )
             })
             .collect();
+
         assert_eq!(
             text,
             [
                 "ONE 1 a", "one 1 a", "One 1 a", "one 1 b", "one 2 a", "two 1 a"
             ]
         );
+
         let first = DnsEntryId::lower_bound("one.weave.local.");
         assert!(
             ids.iter()
@@ -519,6 +527,7 @@ mod tests {
         ] {
             assert_eq!(id("c", 1, 1, bad), None, "{bad:?}");
         }
+
         assert_eq!(id(&"c".repeat(MAX_ID + 1), 1, 1, "one."), None);
         assert_eq!(id("c\x1b[2J", 1, 1, "one."), None);
         assert!(id("weave:extern", 1, 1, "_srv-1.one.").is_some());
@@ -528,16 +537,18 @@ mod tests {
     fn later_states_win_and_have_newer_versions() {
         let states = [(0, 0), (1, 100), (1, 101), (2, 0), (3, 1)];
         let states = states.map(|(version, tombstone)| DnsEntryState { version, tombstone });
-        let news = |a: DnsEntryState, b: DnsEntryState| {
+        let is_newer = |a: DnsEntryState, b: DnsEntryState| {
             a.record_version()
                 .is_newer_than(Some(b.record_version()), MAX_VERSION)
         };
+
         for pair in states.windows(2) {
             assert!(pair[1].is_later_than(pair[0]) && !pair[0].is_later_than(pair[1]));
-            assert!(news(pair[1], pair[0]));
+            assert!(is_newer(pair[1], pair[0]));
         }
-        assert!(!news(states[0], states[0]) && !news(states[0], states[1]));
-        // The receiver has no entry.
+        assert!(!is_newer(states[0], states[0]) && !is_newer(states[0], states[1]));
+
+        // Any state is newer than the default version, which means that the receiver has no entry.
         assert!(
             states[0]
                 .record_version()

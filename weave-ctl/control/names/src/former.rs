@@ -18,8 +18,8 @@ use crate::entry::NameScope;
 const LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum number of projects.
 const MAX_SCOPES: usize = 256;
-/// Maximum number of names of one project. Each has its own limit, so that none can push out the
-/// names of another.
+/// Maximum number of former names per project. The limit is per project, so that one project cannot
+/// evict the names of another.
 const MAX_NAMES: usize = 256;
 
 /// Time at which a project has lost each name. Names are in wire format and in lower case, with

@@ -1,5 +1,5 @@
-//! What the zone of a daemon that has just started may still lack (control.md 2.2). Queries that
-//! depend on it are held back.
+//! Tracks which names may still be missing from the zone just after the daemon has started
+//! (control.md 2.2). Queries that depend on those names are delayed.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -13,7 +13,8 @@ use crate::zone::wire;
 pub enum ZoneGaps {
     /// Nothing is loaded yet.
     Everything,
-    /// Other peers have not been heard yet. They may have any name that the zone lacks.
+    /// Other peers have not sent their names yet, so any name that is missing from the zone may
+    /// still arrive.
     OtherPeers(ExpectedNames),
     /// The zone is complete.
     #[default]
@@ -61,7 +62,7 @@ impl ZoneGaps {
         }
     }
 
-    /// Returns whether an address may have a name that the zone lacks.
+    /// Returns whether `address` may have a name that has not arrived in the zone yet.
     #[must_use]
     pub fn may_name(&self, address: IpAddr) -> bool {
         match self {

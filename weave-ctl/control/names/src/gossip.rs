@@ -63,25 +63,42 @@ fn full_gossip() -> GossipData {
     Arc::new(QueuedEntries::Everything)
 }
 
+/// Entry to encode, with its address and hostname as they appear in a message.
+struct WireEntry<'a> {
+    addr: Address,
+    hostname: Cow<'a, str>,
+    id: &'a DnsEntryId,
+    state: DnsEntryState,
+}
+
+impl WireEntry<'_> {
+    /// Returns the key for the order that Weave Net expects, which starts with the case-sensitive
+    /// hostname.
+    fn sort_key(&self) -> (&str, PeerName, &str, Address) {
+        (
+            &*self.hostname,
+            self.id.origin(),
+            self.id.marked_container(),
+            self.addr,
+        )
+    }
+}
+
 /// Encodes a message. `timestamp` is in Unix seconds.
 fn encode(timestamp: i64, entries: Vec<(&DnsEntryId, DnsEntryState)>) -> Vec<u8> {
     let mut entries: Vec<_> = entries
         .into_iter()
-        .map(|(id, state)| (id.wire_form(), id, state))
+        .map(|(id, state)| {
+            let (addr, hostname) = id.wire_form();
+            WireEntry {
+                addr,
+                hostname,
+                id,
+                state,
+            }
+        })
         .collect();
-
-    // Weave Net expects this order: hostname with its letter case first.
-    entries.sort_by(
-        |((addr, name), id, _), ((other_addr, other_name), other, _)| {
-            let other = (
-                other_name,
-                other.origin(),
-                other.marked_container(),
-                other_addr,
-            );
-            (name, id.origin(), id.marked_container(), addr).cmp(&other)
-        },
-    );
+    entries.sort_by(|a, b| a.sort_key().cmp(&b.sort_key()));
 
     // The message begins with the ID of its type.
     let mut out = DESCRIPTORS.to_vec();
@@ -94,10 +111,14 @@ fn encode(timestamp: i64, entries: Vec<(&DnsEntryId, DnsEntryState)>) -> Vec<u8>
     out
 }
 
-fn write_entry(
-    out: &mut Vec<u8>,
-    ((addr, hostname), id, state): ((Address, Cow<'_, str>), &DnsEntryId, DnsEntryState),
-) {
+fn write_entry(out: &mut Vec<u8>, entry: WireEntry<'_>) {
+    let WireEntry {
+        addr,
+        hostname,
+        id,
+        state,
+    } = entry;
+
     StructEncoder::new(out)
         .bytes(id.marked_container().as_bytes())
         .uint(id.origin().as_u64())
@@ -163,7 +184,7 @@ impl Names {
         payload: &[u8],
         author: MessageAuthor,
     ) -> Option<MergeResult> {
-        // This format has no signatures, so a locked cluster ignores it.
+        // Weave Net's format has no signatures, so ignore it in a cluster that requires host keys.
         if self.is_locked() {
             return None;
         }
@@ -198,7 +219,8 @@ impl Names {
 
         let mut result = MergeResult::default();
         for (id, state) in decoded.entries {
-            // Computed by the sender's clock alone, as the local clock may differ.
+            // Compute a tombstone's age from the sender's clock alone, because the local clock may
+            // differ.
             let age = if state.is_live() {
                 0
             } else {

@@ -11,7 +11,8 @@
 //!
 //! # Invariants
 //! - Each deletion and each new registration raises the entry's version.
-//! - A peer answers a later version of one of its entries with a correction.
+//! - A peer that receives a newer version of one of its own entries corrects it by publishing a
+//!   higher version.
 
 mod ipv6;
 mod merge;
@@ -59,7 +60,8 @@ const PENDING_LIFE: Duration = Duration::from_secs(60);
 pub const MAX_PER_ORIGIN: usize = 20_000;
 /// Maximum number of entries of all other peers together.
 pub const MAX_ENTRIES: usize = 100_000;
-/// Limits of the channel, in entries. Peers that are not present have none in the table.
+/// Size limits of the channel, counted in entries. The table has no entries of peers outside the
+/// topology.
 pub(crate) const LIMITS: ChannelLimits = ChannelLimits {
     per_origin: MAX_PER_ORIGIN,
     total: MAX_ENTRIES,
@@ -126,10 +128,11 @@ pub struct Names {
     entries: BTreeMap<Arc<DnsEntryId>, StoredDnsEntry>,
     by_key: BTreeMap<u64, Arc<DnsEntryId>>,
     by_origin: BTreeMap<PeerName, Ids>,
-    /// Index of `entries` and `retained`.
+    /// Entries by address, covering both `entries` and `retained`.
     by_addr: BTreeMap<IpAddr, Ids>,
     pub(super) checksum: Checksum,
-    /// Entries of peers that have vanished lately. None of them is in `entries`.
+    /// Entries of peers that recently left the topology, kept so that queries are still answered.
+    /// They are not in `entries`.
     retained: BTreeMap<Arc<DnsEntryId>, RetainedDnsEntry>,
     /// Peers in the topology that are leaving for good.
     departing: BTreeSet<PeerName>,
@@ -142,7 +145,7 @@ pub struct Names {
     /// Entries of this host that were registered or deleted since [`Names::take_changes`].
     local_changes: Ids,
     withheld: WithheldNames,
-    /// `None` unless the cluster has host keys, and is locked.
+    /// Keys and signatures of entries; `None` unless the cluster requires host keys.
     signed: Option<EntrySignatures>,
     authority: Option<NameAuthority>,
     /// Time of the latest tick, merge or deletion; the age of tombstones is measured against it.
@@ -201,8 +204,8 @@ impl Names {
         &self.domain
     }
 
-    /// Returns the authorized entries in storage order, with tombstones, but without those that
-    /// describe IPv6 addresses.
+    /// Returns the authorized entries in storage order, including tombstones. Leaves out the
+    /// internal entries that announce IPv6 ranges.
     pub fn names(&self) -> impl Iterator<Item = (&DnsEntryId, DnsEntryState)> {
         self.names_including(|_| false)
     }
@@ -245,8 +248,8 @@ impl Names {
             .map(|(id, _)| id)
     }
 
-    /// Returns the first live entry with this address in storage order, or else a retained one. A
-    /// primary name comes first.
+    /// Returns the entry that answers a reverse lookup of `addr`. Prefers an entry of a present
+    /// peer to a retained one, and then a container's own name to an alias.
     #[must_use]
     pub fn reverse(&self, addr: IpAddr) -> Option<&DnsEntryId> {
         self.by_addr
@@ -334,9 +337,10 @@ impl Names {
         (!bare.is_empty() && !bare.contains('.')).then(|| format!("{dotted}{}", self.domain))
     }
 
-    /// Returns the name by which everybody reaches a project's name: `db.shop.weave.local.` for
-    /// `db.weave.local.`. A name that has this form already has no other. On named networks it
-    /// needs no entry, as only Weave Net's hosts cannot derive it.
+    /// Returns the project-qualified form of `hostname`, which all projects can resolve:
+    /// `db.shop.weave.local.` for `db.weave.local.`. Returns `None` if the name is already
+    /// qualified. Also returns `None` on a named network, because only Weave Net hosts need an
+    /// entry for this form, and they don't see those networks.
     fn in_project(&self, hostname: &str, marked: &str) -> Option<String> {
         if EntryTags::of(marked)?.network.is_some() {
             return None;
@@ -372,24 +376,7 @@ impl Names {
         hostname.parse::<Hostname>()?;
 
         let (owner, _) = NameScope::split(container);
-        // The entries of one name and container are adjacent, whatever their scope.
-        let lowest = std::net::Ipv4Addr::UNSPECIFIED.into();
-        let first = DnsEntryId::new(owner, self.local_peer, lowest, &hostname);
-        let is_rescoped = first.is_some_and(|first| {
-            let same = self
-                .entries
-                .range::<DnsEntryId, _>(&first..)
-                .take_while(|(id, _)| {
-                    (id.lower(), id.origin(), id.container())
-                        == (first.lower(), first.origin(), owner)
-                });
-            let mut live = same.filter(|(_, stored)| stored.state.is_live());
-            live.any(|(id, _)| {
-                id.hostname() == hostname && id.ip() == addr && id.marked_container() != container
-            })
-        });
-
-        if is_rescoped {
+        if self.has_other_scope_or_tags(container, addr, &hostname) {
             let earlier = NameFilter {
                 container: Some(owner.into()),
                 addr: Some(addr),
@@ -403,6 +390,28 @@ impl Names {
             Some(full) => self.insert(out, container, addr, &full),
             None => Ok(()),
         }
+    }
+
+    /// Returns whether this host has already registered `hostname` and `addr` for the same
+    /// container, but with a different scope or different tags than those in `container`.
+    fn has_other_scope_or_tags(&self, container: &str, addr: IpAddr, hostname: &str) -> bool {
+        let (owner, _) = NameScope::split(container);
+        let lowest = std::net::Ipv4Addr::UNSPECIFIED.into();
+        let Some(first) = DnsEntryId::new(owner, self.local_peer, lowest, hostname) else {
+            return false;
+        };
+
+        // All entries with the same name and container are adjacent in the map, whatever their
+        // scope.
+        self.entries
+            .range::<DnsEntryId, _>(&first..)
+            .take_while(|(id, _)| {
+                (id.lower(), id.origin(), id.container()) == (first.lower(), first.origin(), owner)
+            })
+            .filter(|(_, stored)| stored.state.is_live())
+            .any(|(id, _)| {
+                id.hostname() == hostname && id.ip() == addr && id.marked_container() != container
+            })
     }
 
     fn insert(
@@ -437,7 +446,7 @@ impl Names {
     }
 
     /// Replaces the entries of a container with ones that carry this readiness. The new ones are
-    /// announced first, so that no host lacks the names meanwhile.
+    /// announced first, so that the names never disappear on any host.
     pub fn set_readiness(
         &mut self,
         out: &mut dyn ChannelContext,
@@ -460,7 +469,8 @@ impl Names {
             };
             let marked = tags.mark(container, &id.scope());
 
-            // If the table is full, the old entry stays, which is better than none.
+            // If the table is too full for the new entry, keep the old one, so that the name still
+            // resolves.
             if self.insert(out, &marked, id.ip(), id.hostname()).is_ok() {
                 replaced.insert(id);
             }

@@ -1,10 +1,16 @@
-//! Decides which addresses a client gets for a name, and which name for an address (control.md
-//! 2.9). No I/O.
+//! Name resolution: decides which addresses a client gets for a name, and which name for an address
+//! (control.md 2.9). This module does no I/O.
+//!
+//! `Zone::resolve` takes a `WantedName` and the *querier*, the host or container that asks. It
+//! searches the querier's networks in order, preferring the querier's own project, and returns a
+//! `LookupOutcome`.
 //!
 //! Names are in wire format and in lower case. The *head* of a name is its labels, without the
-//! local domain and without the final zero.
+//! local domain and without the final zero. An *outside* name is one that is not in the local
+//! domain.
 
-use std::collections::BTreeSet;
+mod docker;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -12,7 +18,7 @@ use weave_membership::roster::RosterHost;
 use weave_types::network::Network;
 
 use crate::authority::is_public_suffix;
-use crate::containers::{ContainerLink, DnsClient, NetworkMembership};
+use crate::containers::{ContainerLink, DnsClient};
 use crate::entry::NameScope;
 use crate::gaps::ZoneGaps;
 use crate::view::{ClientNetwork, ClientNetworkKind, ClientView};
@@ -25,26 +31,28 @@ pub struct WantedName<'a> {
     pub head: &'a [u8],
     /// Local domain.
     pub domain: &'a [u8],
-    /// Whether the querier has written the local domain.
+    /// Whether the queried name ends in the local domain.
     pub is_inside: bool,
     /// Whether the server takes the place of Docker's, and so answers all names that Docker would.
     pub beside_docker: bool,
     pub rival: OutsideRival,
 }
 
-/// What is known about an outside name that the querier may mean instead of a name of the cluster.
+/// Whether a name outside the cluster competes with the queried name, for example through the
+/// search list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OutsideRival {
     None,
-    /// Such a name exists, so only the entries that [may hide](Zone::may_hide) it count.
+    /// An outside name exists, so only entries that [may hide](Zone::may_hide) it are returned.
     Exists,
-    /// An egress rule of the querier has the name as an outside name, so no entry counts.
+    /// An egress rule of the querier refers to the outside name, so no entry of the cluster is
+    /// returned.
     InRule,
 }
 
 impl WantedName<'_> {
-    /// Returns whether the name has dots and is outside the local domain, so that it may be one of
-    /// the Internet.
+    /// Returns whether the name has dots and is outside the local domain, so that it could be an
+    /// Internet name.
     #[must_use]
     pub fn is_outside(&self) -> bool {
         !self.is_inside && !is_single_label(self.head)
@@ -60,8 +68,8 @@ pub enum LookupOutcome {
     /// The name is missing, and the querier is only on internal networks: no other server may be
     /// asked.
     NoExit,
-    /// Only other projects or services have the name. Docker's server, which knows neither, must
-    /// not be asked.
+    /// The name exists, but belongs to other projects or services. The query must not be passed to
+    /// Docker's server, which ignores projects and would answer it.
     Foreign,
     /// The answer depends on something that is not known yet.
     Undecided,
@@ -87,7 +95,7 @@ pub(crate) fn splits(head: &[u8]) -> Vec<(&[u8], &[u8])> {
     all
 }
 
-/// Returns whether a head spells a text, in any letter case.
+/// Returns whether `head`, in wire format, is the same name as the dotted `text`, ignoring case.
 pub(crate) fn spells(mut head: &[u8], text: &str) -> bool {
     for label in text.split('.') {
         let Some(([length, letters @ ..], rest)) = head.split_at_checked(label.len() + 1) else {
@@ -101,7 +109,7 @@ pub(crate) fn spells(mut head: &[u8], text: &str) -> bool {
     head.is_empty()
 }
 
-/// Returns the head that spells a text; empty if there is none.
+/// Converts a name from text to lower-case wire format without the final zero; empty if invalid.
 fn head_of(text: &str) -> Vec<u8> {
     let mut head = wire(&text.to_ascii_lowercase())
         .unwrap_or_default()
@@ -110,7 +118,7 @@ fn head_of(text: &str) -> Vec<u8> {
     head
 }
 
-/// Returns the text that a head spells.
+/// Converts `head` from wire format to dotted text.
 fn text_of(mut head: &[u8]) -> String {
     let mut labels = Vec::new();
     while let Some((length, rest)) = head.split_first()
@@ -141,21 +149,23 @@ fn is_full_name(head: &[u8], answer: &ZoneAnswer) -> bool {
     without_project(head, &answer.scope).is_some()
 }
 
-/// One lookup. Its steps return whether they have found answers.
+/// State of one lookup. Each search method adds its answers to `found`, and returns whether there
+/// are any.
 struct ZoneSearch<'a> {
     zone: &'a Zone,
     wanted: WantedName<'a>,
     found: &'a mut Vec<ZoneAnswer>,
-    /// Whether other hosts have yet to send a name that was tried.
+    /// Whether a name that was looked up is still expected from other hosts, so that the result may
+    /// be incomplete.
     is_incomplete: bool,
-    /// See [`LookupOutcome::Foreign`].
+    /// Whether the name belongs to other projects or services; see [`LookupOutcome::Foreign`].
     is_foreign: bool,
     /// Container that asks; `None` for the host.
     view: Option<&'a ClientView<'a>>,
     projects: ProjectFilter,
 }
 
-/// Projects whose names a step of a lookup takes.
+/// Which projects' names a step of a lookup considers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ProjectFilter {
     /// Only the querier's. Containers without a project count as one project.
@@ -188,7 +198,8 @@ impl<'a> ZoneSearch<'a> {
         !self.found.is_empty()
     }
 
-    /// Returns whether the querier gets an entry for `head` that is on one of its networks.
+    /// Returns whether `answer`, an entry for `head` on one of the querier's networks, may be
+    /// returned to the querier.
     fn admits(&self, head: &[u8], answer: &ZoneAnswer) -> bool {
         if let Some(view) = self.view
             && ![view.scope, &NameScope::WeaveNet].contains(&&answer.scope)
@@ -201,9 +212,10 @@ impl<'a> ZoneSearch<'a> {
             && (is_single_label(head) || self.admits_dotted(head, answer))
     }
 
-    /// Returns whether a host with a scope offers a name that the client's project declares, links
-    /// to, or has recently had. While that project's own service is down, its clients must not end
-    /// up on a host that may not run it.
+    /// Returns whether `answer` comes from a host that is limited to certain projects, and has a
+    /// name that the client's project declares, links to, or recently had. Such an answer is
+    /// dropped, so that while the project's own service is down, its clients are not sent to a host
+    /// that may not run the project.
     fn is_usurper(&self, head: &[u8], answer: &ZoneAnswer, view: &ClientView<'_>) -> bool {
         if !self.zone.is_from_scoped_host(answer) {
             return false;
@@ -239,8 +251,9 @@ impl<'a> ZoneSearch<'a> {
                 .may_hide(answer, &text_of(self.wanted.head), scope)
     }
 
-    /// Returns whether the querier gets an entry whose name has dots. Whoever may use a named
-    /// network can choose any name there, so that name must stand for nothing beyond the network.
+    /// Returns whether an entry whose name has dots may be returned to the querier. Any user of a
+    /// named network can register any name there, so such a name must not shadow a name outside
+    /// that network.
     fn admits_dotted(&self, head: &[u8], answer: &ZoneAnswer) -> bool {
         let Some(network) = answer.tags.network.as_deref() else {
             return true;
@@ -249,7 +262,8 @@ impl<'a> ZoneSearch<'a> {
             return self.zone.trusts(answer, &text_of(head));
         };
 
-        // The name may be `NAME.PROJECT` of another project.
+        // Reject an untrusted name from another project, because it could impersonate
+        // `NAME.PROJECT` of a third one.
         if self.wanted.is_inside
             && answer.scope != *view.scope
             && !self.zone.trusts(answer, &text_of(head))
@@ -257,7 +271,8 @@ impl<'a> ZoneSearch<'a> {
             return false;
         }
 
-        // Or it may be `NAME.NETWORK` for another network of the querier.
+        // Also reject a name that looks like `NAME.NETWORK` for another of the querier's networks,
+        // unless it belongs to the querier's own project.
         let suffixes = splits(self.wanted.head);
         let mut others = view
             .places
@@ -272,9 +287,9 @@ impl<'a> ZoneSearch<'a> {
             })
     }
 
-    /// Returns whether a suffix may stand for a project or network that the querier has not chosen.
-    /// Any member can create one, and through the search list `example.com.weave.local` stands for
-    /// `example.com`.
+    /// Returns whether `suffix` may be read as the name of a project or network. With host keys,
+    /// public suffixes such as `com` may not. Any member could create a project `com`, and the
+    /// search list would then turn a query for `example.com` into its `example.com.weave.local`.
     fn may_qualify(&self, suffix: &[u8]) -> bool {
         let label = suffix
             .get(1..)
@@ -310,8 +325,9 @@ impl<'a> ZoneSearch<'a> {
         false
     }
 
-    /// Takes the answers of the first network on which the querier's project has a name, or else of
-    /// the first on which any has. Links come before all names, and hide those of their network.
+    /// Searches `places` in order, and takes the answers from the first network on which the
+    /// querier's project has the name, or else from the first on which any project has it. Links
+    /// are tried before all other names, and a link hides the same name on its network.
     fn on_first(&mut self, head: &[u8], places: &[ClientNetwork<'_>], scope: &NameScope) -> bool {
         const ORDER: [ProjectFilter; 2] = [ProjectFilter::Own, ProjectFilter::All];
 
@@ -355,7 +371,8 @@ impl<'a> ZoneSearch<'a> {
 
         match place.kind {
             ClientNetworkKind::Named(network) if link.is_service => {
-                // Docker's server would follow the link to any container with that name.
+                // Docker's server would follow the link to any container with the target's name. If
+                // one exists, mark the name as foreign, so that the query is not passed to Docker.
                 self.is_foreign |= self
                     .entries(target)
                     .iter()
@@ -390,8 +407,8 @@ impl<'a> ZoneSearch<'a> {
         }
     }
 
-    /// Returns whether a project has a name on the default network. Names without a project are
-    /// everybody's there.
+    /// Returns whether the project `scope` has the name `head` on the default network. Always false
+    /// without a project, because such names are shared by all projects there.
     fn has_on_default(&mut self, head: &[u8], scope: &NameScope) -> bool {
         let zone = self.zone;
         let mut entries = self.entries(head).iter();
@@ -425,22 +442,24 @@ impl<'a> ZoneSearch<'a> {
             }
         }
 
-        // Weave Net's hosts know the querier's own service only by its short name.
+        // Weave Net hosts register names without a project. So for `NAME.PROJECT` of the querier's
+        // own project, also take their entries for `NAME`.
         if is_inside && let Some(short) = without_project(head, own) {
             return self.take(short, |answer| answer.scope == NameScope::WeaveNet);
         }
         !self.found.is_empty()
     }
 
-    /// Tries the default network, then `NAME.NETWORK` and `NAME.PROJECT`, then a short name with
-    /// only one meaning.
+    /// Resolves a query from the host. Tries the default network, then `NAME.NETWORK` and
+    /// `NAME.PROJECT`, and finally the short name on all networks, provided that it is unambiguous.
     fn for_host(&mut self) -> bool {
         let head = self.wanted.head;
         if self.on_default(head, &NameScope::Plain) {
             return true;
         }
 
-        // The host belongs to no project, so only a name with several meanings is foreign to it.
+        // The host belongs to no project, so reset the flag. For the host, only an ambiguous name
+        // counts as foreign.
         self.is_foreign = false;
         if self.wanted.is_outside() {
             return false;
@@ -452,8 +471,9 @@ impl<'a> ZoneSearch<'a> {
                 continue;
             }
 
-            // A host with a scope chooses the names of its networks. If only such hosts have the
-            // name there, a project comes first.
+            // The suffix could name a network or a project. The network normally wins. But a host
+            // that is limited to certain projects can pick any network name, so prefer the project
+            // if only such hosts have the name there.
             let prefers_network = self.entries(name).iter().any(|answer| {
                 zone.is_active(answer)
                     && names_network(suffix, answer)
@@ -470,8 +490,8 @@ impl<'a> ZoneSearch<'a> {
             }
         }
 
-        // A host with a scope must not answer for another project's short name, nor make it
-        // ambiguous.
+        // Ignore hosts that are limited to certain projects here. They must not be able to capture
+        // another project's short name, or make it ambiguous.
         if !is_single_label(head)
             || !self.take(head, |answer| {
                 zone.is_active(answer) && !zone.is_from_scoped_host(answer)
@@ -518,7 +538,8 @@ impl<'a> ZoneSearch<'a> {
         }
 
         if self.wanted.rival == OutsideRival::InRule {
-            // Docker's server would answer with a container of this host.
+            // Don't report the name as missing, because Docker's server would then answer with a
+            // local container.
             return if view.has_exit() {
                 LookupOutcome::Foreign
             } else {
@@ -556,8 +577,8 @@ fn names_network(suffix: &[u8], answer: &ZoneAnswer) -> bool {
     network.is_some_and(|network| spells(suffix, network.name.as_str()))
 }
 
-/// Returns whether two answers for one name stand for replicas, or for one container on two
-/// networks.
+/// Returns whether two answers for the same name are replicas of one service, or one container on
+/// two networks.
 fn is_same_service(a: &ZoneAnswer, b: &ZoneAnswer) -> bool {
     let is_same_container = a.tags.is_primary && b.tags.is_primary && a.origin == b.origin;
     a.scope == b.scope
@@ -587,8 +608,8 @@ impl ZoneAnswer {
 }
 
 impl Zone {
-    /// Replaces the content of `found` with the answers that a querier gets. There are some only
-    /// with [`LookupOutcome::Found`].
+    /// Replaces the content of `found` with the answers for `querier`. It is left empty unless the
+    /// result is [`LookupOutcome::Found`].
     pub fn resolve(
         &self,
         wanted: WantedName<'_>,
@@ -660,8 +681,8 @@ impl Zone {
             if self.gaps.may_name(address) {
                 return Err(LookupOutcome::Undecided);
             }
-            // Docker's server knows these names too, but is not asked for a container without an
-            // exit.
+            // Look the address up on Docker's own networks. Docker's server could answer too, but
+            // queries from a container that is only on internal networks are never passed to it.
             let mut places = view.places.iter();
             let name = places.find_map(|place| self.containers.name_on(place.name, address));
             return name.ok_or(view.missing());
@@ -693,154 +714,6 @@ impl Zone {
         Ok(name)
     }
 
-    /// Returns the names, with their final zero, for which Docker's server may lead a querier to a
-    /// container that WeaveDNS would not: it knows no projects, and passes over a network that has
-    /// the name only on other hosts.
-    #[must_use]
-    pub fn unsafe_with_docker(&self, querier: DnsClient, domain: &[u8]) -> Vec<Vec<u8>> {
-        let view = ClientView::of(self, querier);
-        let places = ClientNetwork::all_of_docker(self, querier);
-
-        let mut heads = BTreeSet::new();
-        for (name, _) in self.all() {
-            heads.extend(name.strip_suffix(domain).map(<[u8]>::to_vec));
-        }
-        for link in places.iter().flat_map(|place| place.links) {
-            heads.insert(head_of(&link.alias));
-        }
-
-        let mut names = Vec::new();
-        for head in &heads {
-            let mut possible = self.answers_of_docker(head, domain, &places);
-            // Other projects count wherever the default network comes in Docker's order, which
-            // varies with its release.
-            if let Some(default) = view
-                .places
-                .iter()
-                .find(|place| place.kind == ClientNetworkKind::Default)
-            {
-                let local = self.local_answers(head, domain, default).into_iter();
-                possible.extend(local.filter(|answer| answer.scope != *view.scope));
-            }
-            if possible.is_empty() {
-                continue;
-            }
-
-            let wanted = WantedName {
-                head,
-                domain,
-                is_inside: false,
-                beside_docker: true,
-                rival: OutsideRival::None,
-            };
-            let mut allowed = Vec::new();
-            self.search(wanted, &mut allowed).for_container(&view);
-            let is_safe = possible.iter().all(|answer| {
-                allowed
-                    .iter()
-                    .any(|other| self.is_same_container(answer, other))
-            });
-            if !is_safe {
-                names.push([head.as_slice(), &[0]].concat());
-            }
-        }
-
-        names
-    }
-
-    /// Returns the servers to which Docker's server would pass a name on, from the host; `None` if
-    /// it might do anything else.
-    #[must_use]
-    pub fn forwarders_of_docker(
-        &self,
-        wanted: WantedName<'_>,
-        querier: DnsClient,
-    ) -> Option<&[IpAddr]> {
-        let container = self.containers.find(querier)?;
-        let head = wanted.head;
-        let suffixes = splits(head);
-        let may_answer = !wanted.is_outside()
-            || self.awaits_docker
-            || self.containers.has_name(head)
-            || container
-                .networks
-                .iter()
-                .any(|membership| may_have_name(membership, head, &suffixes))
-            || ClientView::of(self, querier).expects_neighbour(self);
-
-        // A container can forge its forwarders, but not its nameservers.
-        if may_answer || container.forwarders.is_empty() || !container.nameservers.is_empty() {
-            return None;
-        }
-        Some(&container.forwarders)
-    }
-
-    /// Returns what Docker's server answers on these networks. It tries all links, and then the
-    /// names that they don't hide.
-    fn answers_of_docker(
-        &self,
-        head: &[u8],
-        domain: &[u8],
-        places: &[ClientNetwork<'_>],
-    ) -> Vec<ZoneAnswer> {
-        let mut linked = Vec::new();
-        let mut direct = Vec::new();
-        for place in places {
-            match place.links.iter().rfind(|link| spells(head, &link.alias)) {
-                Some(link) => {
-                    linked.push(self.local_answers(&head_of(&link.target), domain, place))
-                }
-                None => direct.push(self.local_answers(head, domain, place)),
-            }
-        }
-
-        let mut all = linked.into_iter().chain(direct);
-        all.find(|answers| !answers.is_empty()).unwrap_or_default()
-    }
-
-    /// Returns the containers of this host that Docker knows by a name on one network.
-    fn local_answers(
-        &self,
-        head: &[u8],
-        domain: &[u8],
-        place: &ClientNetwork<'_>,
-    ) -> Vec<ZoneAnswer> {
-        let name = [head, domain].concat();
-        let local = self.answers(&name).iter().filter(|answer| answer.local);
-        match place.kind {
-            ClientNetworkKind::Named(network) => local
-                .filter(|answer| answer.is_on(network))
-                .cloned()
-                .collect(),
-            ClientNetworkKind::Default => local
-                .filter(|answer| self.is_on_default(answer) && !is_full_name(head, answer))
-                .cloned()
-                .collect(),
-            ClientNetworkKind::Docker => {
-                let addresses = self.containers.addresses_on(place.name, head, None);
-                addresses.into_iter().map(ZoneAnswer::of_docker).collect()
-            }
-        }
-    }
-
-    /// Returns whether two answers are equal, or lead to one container of this host.
-    fn is_same_container(&self, a: &ZoneAnswer, b: &ZoneAnswer) -> bool {
-        a == b
-            || self
-                .container_id(a)
-                .is_some_and(|id| self.container_id(b) == Some(id))
-    }
-
-    /// Returns the ID of the container of this host to which an answer leads, if it is known.
-    fn container_id(&self, answer: &ZoneAnswer) -> Option<&str> {
-        let address = answer
-            .addr
-            .map(IpAddr::V4)
-            .or(answer.ipv6.map(IpAddr::V6))?;
-        let container = self.containers.find(DnsClient::Address(address))?;
-        Some(container.id.as_str()).filter(|id| !id.is_empty())
-    }
-
     /// Returns whether an answer comes from another host that is limited to some projects.
     #[must_use]
     pub fn is_from_scoped_host(&self, answer: &ZoneAnswer) -> bool {
@@ -860,7 +733,8 @@ impl Zone {
                 .is_none_or(|addr| self.networks.at(addr.into()).is_none())
     }
 
-    /// Returns whether an answer is on the network that has its network's name on this host.
+    /// Returns whether the answer is on the network that this host currently knows under that name,
+    /// rather than on a conflicting network with the same name.
     fn is_active(&self, answer: &ZoneAnswer) -> bool {
         let Some(network) = answer.tags.network.as_deref() else {
             return self.is_on_default(answer);
@@ -870,22 +744,8 @@ impl Zone {
     }
 }
 
-/// Returns whether Docker's server may know `head` on a network. `suffixes` are the splits of
-/// `head`.
-fn may_have_name(membership: &NetworkMembership, head: &[u8], suffixes: &[(&[u8], &[u8])]) -> bool {
-    // Other drivers may have names on other hosts, as Swarm's does.
-    !membership.is_weave
-        || membership
-            .links
-            .iter()
-            .any(|link| spells(head, &link.alias))
-        || suffixes
-            .iter()
-            .any(|(_, suffix)| spells(suffix, &membership.network))
-}
-
-/// Leaves out the replicas that are not ready, unless there are no others: those of a database must
-/// find each other to become healthy.
+/// Removes the replicas that are not ready, unless no ready replica is reachable. The exception is
+/// needed because the replicas of a database must find each other in order to become healthy.
 fn keep_ready(answers: &mut Vec<ZoneAnswer>) {
     if answers
         .iter()

@@ -21,8 +21,8 @@ const MAX_DOMAINS: usize = 32;
 pub struct SearchList {
     /// Search domains, in lower case and without a final dot.
     pub domains: Vec<String>,
-    /// Number of dots from which a name is tried as it is before the search domains; `None` if it
-    /// is unknown.
+    /// A name with at least this many dots is tried as written before the search domains; `None` if
+    /// unknown.
     pub ndots: Option<usize>,
 }
 
@@ -31,9 +31,10 @@ pub struct SearchList {
 pub struct OutsideName {
     /// Name in lower case, without a final dot.
     pub name: String,
-    /// Domain that was appended to the name, and whose wildcard doesn't count; empty for the root.
+    /// Search domain that was appended to form the name; empty for the root. A match that comes
+    /// only from a wildcard record in this domain is ignored.
     pub search_domain: Option<String>,
-    /// Whether the name is taken to exist as long as no server has answered for it.
+    /// Whether to assume that the name exists until an upstream server has answered for it.
     pub is_presumed: bool,
 }
 
@@ -135,16 +136,18 @@ impl OutsideName {
 
         Self {
             name: name.to_owned(),
-            // Some servers answer every single label.
+            // Treat a single label as a name in the root domain, so that a server that answers
+            // every label is detected as a wildcard.
             search_domain: top_level.is_none().then(String::new),
-            // Projects that use names like `xmpp.meet.jitsi` must work without an upstream server.
-            // systemd-resolved fails all queries below `local`.
+            // Assume that the name exists only if it ends in a public suffix, so that projects with
+            // names like `xmpp.meet.jitsi` work without an upstream server. Exclude `local`, where
+            // systemd-resolved fails all queries.
             is_presumed: top_level.is_some_and(|label| label != "local" && is_public_suffix(label)),
         }
     }
 
-    /// Returns whether the name stands for the client or its host, although no DNS server has it
-    /// (RFC 6761 section 6.3).
+    /// Returns whether the name is reserved for the client or its host, such as `localhost`. Such a
+    /// name exists although no DNS server has it (RFC 6761 section 6.3).
     #[must_use]
     pub fn is_reserved(&self) -> bool {
         ["localhost", "docker.internal", "containers.internal"]
@@ -154,7 +157,8 @@ impl OutsideName {
 }
 
 impl Zone {
-    /// Returns whether the origin of an answer may give the name `head` a meaning for everybody.
+    /// Returns whether the host that registered `answer` is trusted to define the name `head` for
+    /// all clients.
     pub(crate) fn trusts(&self, answer: &ZoneAnswer, head: &str) -> bool {
         let Some(members) = &self.members else {
             return true;
@@ -165,8 +169,8 @@ impl Zone {
                 .is_some_and(|host| host.may_shadow(head))
     }
 
-    /// Returns whether an answer for `head` holds even if it hides an outside name. `scope` is that
-    /// of the container that asks.
+    /// Returns whether an answer for `head` may be returned even though it hides a name outside the
+    /// cluster. `scope` is the project of the querying container.
     #[must_use]
     pub fn may_hide(&self, answer: &ZoneAnswer, head: &str, scope: Option<&NameScope>) -> bool {
         // A project's services keep their short names, on whichever host they run.

@@ -84,13 +84,14 @@ pub(crate) struct ClientView<'a> {
     /// See [`Container::project_names`](crate::containers::Container::project_names).
     pub(crate) project_names: &'a [String],
     pub(crate) places: Vec<ClientNetwork<'a>>,
-    /// See [`Zone::other_exits`].
+    /// Whether a runtime other than Docker has given the querier a route to the outside; see
+    /// [`Zone::other_exits`].
     has_other_exit: bool,
 }
 
 impl<'a> ClientView<'a> {
-    /// Describes a querier. One without an interface of weave counts as being on the default
-    /// network.
+    /// Collects the project and networks of `querier`. A querier without a weave interface is
+    /// treated as being on the default network.
     pub(crate) fn of(zone: &'a Zone, querier: DnsClient) -> Self {
         let mut view = Self {
             scope: &NameScope::Plain,
@@ -130,7 +131,8 @@ impl<'a> ClientView<'a> {
             view.join(None);
         }
 
-        // Docker's order, except that the default network, which all projects share, comes last.
+        // Sort the networks in Docker's search order, but put the default network last, because all
+        // projects share it.
         view.places
             .sort_by_key(|place| (place.kind == ClientNetworkKind::Default, place.rank()));
         view

@@ -1,7 +1,7 @@
 //! Local DNS zone: the live names and addresses from which the server answers.
 //!
-//! `Zone` holds the answers for each name and the containers of this host. `SharedZone` is the lock
-//! through which the table of names writes it and the DNS server reads it.
+//! `Zone` stores the answers for each name and the containers of this host. `SharedZone` is the
+//! lock through which the table of names writes it and the DNS server reads it.
 //!
 //! Names are stored in wire format (length and bytes of each label), so that a lookup needs no
 //! conversion to text.
@@ -26,8 +26,8 @@ pub const MAX_NAME: usize = 255;
 /// Maximum length of a label (RFC 1035, 2.3.4).
 pub const MAX_LABEL: usize = 63;
 
-/// Addresses of a name at one container: of one family, or an IPv4 address and the IPv6 address
-/// that it implies.
+/// One container's addresses for a name. This is a single address, or an IPv4 address together with
+/// the IPv6 address derived from it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ZoneAnswer {
     pub addr: Option<Ipv4Addr>,
@@ -101,15 +101,15 @@ pub struct Zone {
     pub(crate) former_names: FormerNames,
     /// Containers of this host.
     pub containers: Containers,
-    /// Weave addresses of the containers to which another runtime than Docker has given an
-    /// interface to the outside.
+    /// Weave addresses of containers that have an interface to the outside from a runtime other
+    /// than Docker.
     pub other_exits: Vec<IpAddr>,
     /// Whether Docker has yet to describe the containers that ran at the start. Their scopes and
     /// private names are unknown.
     pub awaits_docker: bool,
     /// Names that may still be missing after the start.
     pub gaps: ZoneGaps,
-    /// `None` without host keys.
+    /// Members of the cluster; `None` if it does not use host keys.
     pub members: Option<Arc<Members>>,
     /// Named networks of the cluster.
     pub networks: Arc<Networks>,
@@ -211,15 +211,16 @@ impl SharedZone {
             head: head.split_last()?.1,
             domain: &domain,
             is_inside: inside.is_some(),
-            // The target of a service may be an alias with dots.
+            // Answer as Docker's server would, because the target of a service may be an alias with
+            // dots.
             beside_docker: true,
             rival: OutsideRival::None,
         };
         Some(self.read().resolve_now(wanted, answers))
     }
 
-    /// Returns whether the result of [`Self::lookup`] would lack answers that are expected after a
-    /// start.
+    /// Returns whether [`Self::lookup`] could be incomplete, because names expected after startup
+    /// have not arrived yet.
     #[must_use]
     pub fn expects(&self, name: &str, domain: &str) -> bool {
         self.resolve(name, domain, &mut Vec::new()) == Some(LookupOutcome::Undecided)
@@ -231,8 +232,8 @@ impl SharedZone {
     }
 }
 
-/// Converts a name from text to wire format. `\X` and `\DDD` stand for a byte; the trailing dot is
-/// optional. Returns `None` if a label is empty or too long, or if the name is too long.
+/// Converts a name from text to wire format. `\X` and `\DDD` are escapes for one byte; the trailing
+/// dot is optional. Returns `None` if a label is empty or too long, or if the name is too long.
 pub fn wire(text: &str) -> Option<Box<[u8]>> {
     let text = if text == "." { "" } else { text };
     let mut out = vec![0];
@@ -264,7 +265,7 @@ fn end_label(out: &mut Vec<u8>, length_at: usize) -> Option<usize> {
     Some(out.len() - 1)
 }
 
-/// Returns the byte that an escape sequence stands for: three decimal digits, or the byte itself.
+/// Returns the byte that an escape sequence encodes: three decimal digits, or the byte itself.
 fn parse_escape(bytes: &mut std::str::Bytes<'_>) -> Option<u8> {
     let first = bytes.next()?;
     if !first.is_ascii_digit() {
@@ -321,6 +322,7 @@ mod tests {
         ] {
             assert_eq!(wire(text).as_deref(), expected, "{text}");
         }
+
         let longest = format!("{long}.{long}.{long}.{}.", "a".repeat(61));
         assert_eq!(wire(&longest).map(|w| w.len()), Some(MAX_NAME));
     }
@@ -328,29 +330,32 @@ mod tests {
     #[test]
     fn set_and_looked_up() {
         let shared = SharedZone::default();
-        let [one, two] = [1, 2].map(|last| answer(last).addr.unwrap().into());
+        let [named, unnamed] = [1, 2].map(|last| answer(last).addr.unwrap().into());
         let key = wire("seven.weave.local.").unwrap();
+
         shared
             .write()
             .set("Seven.weave.local.", vec![answer(2), answer(1)]);
         shared.write().set_reverse(
-            one,
+            named,
             Some(("Seven.weave.local.", NameScope::Plain, EntryTags::default())),
         );
         shared.write().set("a..b", vec![answer(1)]);
+
         let zone = shared.read();
         assert_eq!(zone.answers(&key), [answer(1), answer(2)]);
         assert_eq!(
-            zone.reverse(one).map(|entry| &entry.name),
+            zone.reverse(named).map(|entry| &entry.name),
             wire("Seven.weave.local.").as_ref()
         );
-        assert_eq!((zone.reverse(two), zone.names.len()), (None, 1));
+        assert_eq!((zone.reverse(unnamed), zone.names.len()), (None, 1));
         drop(zone);
+
         shared.write().set("seven.weave.local.", vec![]);
-        shared.write().set_reverse(one, None);
+        shared.write().set_reverse(named, None);
         let zone = shared.read();
         assert!(
-            zone.names.is_empty() && zone.answers(&key).is_empty() && zone.reverse(one).is_none()
+            zone.names.is_empty() && zone.answers(&key).is_empty() && zone.reverse(named).is_none()
         );
     }
 }

@@ -1,4 +1,5 @@
-//! Decides the proposals for subnets in this host's slots (control.md 11.3).
+//! The arbiter, which accepts or refuses other hosts' proposals for the subnet of a new network
+//! (control.md 11.3). Each host is the arbiter for the subnets whose first address it owns.
 
 use std::time::Duration;
 
@@ -11,14 +12,16 @@ use weave_types::network::{MAX_NETWORKS, Network, NetworkEntry, Networks};
 use crate::channel::NetworkDefinition;
 use crate::registry::RegistryView;
 
-/// Time for which a grant stands in for the record of its host.
+/// How long a granted subnet stays reserved while the arbiter waits for it to appear in the
+/// requester's record.
 const GRANT_TIME: Duration = Duration::from_secs(60);
 
 /// Answer to a proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ProposalVerdict {
-    /// The name stands for this network: the proposed one, or an earlier one.
+    /// Use this network for the name. It is either the proposed network, or one that already
+    /// existed.
     Use(NetworkDefinition),
     /// The subnet is not free.
     Taken,
@@ -75,7 +78,8 @@ impl Arbiter {
         network: &Network,
     ) -> ProposalVerdict {
         if let Some(entry) = view.table.named(network.name.as_str()) {
-            // The host has just removed its network, and its record is on the way.
+            // If only the requester uses the existing network, it has just removed it and its
+            // updated record is still on the way. Ask it to retry.
             if entry.users.iter().all(|user| user.peer == host) {
                 return ProposalVerdict::Retry;
             }

@@ -1,5 +1,5 @@
-//! Gossip channel `weave-networks` (control.md 11.1): one record for each host, and unicasts
-//! between two.
+//! Gossip channel `weave-networks` (control.md 11.1). Each host publishes one record with the
+//! networks that it uses, and hosts send each other requests as unicasts.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ const LIMITS: ChannelLimits = ChannelLimits {
     total: 7 << 20,
     reserve: 0,
 };
-/// Maximum number of unicasts that wait for the end of a turn.
+/// Maximum number of received unicasts that are buffered until the next poll.
 const MAX_MESSAGES: usize = 4096;
 
 /// Record of one host. It is gossiped, and saved by every host.
@@ -34,11 +34,11 @@ pub(crate) type UsageRecord = HostRecord<NetworkUsage>;
 pub(crate) struct NetworkUsage {
     pub(crate) nickname: String,
     pub(crate) uses: Vec<HostNetworkUse>,
-    /// Subnets that a network could have, but in which the host has addresses of the default
-    /// network. New networks avoid them.
+    /// Subnets that would be valid for a named network, but in which this host already has
+    /// addresses of the default network. New networks avoid them.
     pub(crate) occupied: BTreeSet<Cidr>,
-    /// Networks that an admin has found active. They win all conflicts with others, whose age a
-    /// member could make up.
+    /// Networks that this host, if it is an admin, has seen as active. They win every conflict with
+    /// an unconfirmed network, because a member could lie about a network's age.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) confirmed: Vec<NetworkDefinition>,
 }
@@ -73,7 +73,8 @@ pub(crate) enum NetworkMessage {
     Propose(Network),
     /// Answers a proposal.
     Decide(Network, ProposalVerdict),
-    /// Ends the [`NetworkReference::User`] of a network.
+    /// Asks the receiver to drop its [`NetworkHolder::User`] use of a network, for `weave network
+    /// rm`.
     Remove(NetworkName),
 }
 
@@ -81,8 +82,8 @@ pub(crate) enum NetworkMessage {
 pub(crate) struct NetworkRecords {
     name: PeerName,
     pub(crate) hosts: HostRecords<NetworkUsage>,
-    /// Owners of address space. They may have containers, so their records count while they are
-    /// unreachable.
+    /// Hosts that own address space. They may have running containers, so their records stay valid
+    /// while they are unreachable.
     owners: BTreeSet<PeerName>,
     messages: Vec<(PeerName, NetworkMessage)>,
 }
@@ -152,7 +153,8 @@ impl HostChannel for NetworkRecords {
     }
 
     fn outlives_peer(&self, peer: PeerName) -> bool {
-        // A new host may get the records before the ring.
+        // Keep all records while no owners are known, because a new host may receive the records
+        // before the ring.
         self.owners.contains(&peer) || self.owners.is_empty()
     }
 
@@ -164,6 +166,7 @@ impl HostChannel for NetworkRecords {
         }
     }
 
-    /// The owners may be out of date, so [`Self::set_owners`] drops the record.
+    /// Does nothing, because the list of owners may be out of date. [`Self::set_owners`] drops the
+    /// record later.
     fn on_departure(&mut self, _: PeerName) {}
 }

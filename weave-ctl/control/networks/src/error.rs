@@ -1,4 +1,7 @@
-//! Refusals, and the checks of a request against an existing network.
+//! Errors for refused network requests, and the checks of a request or an address against existing
+//! networks.
+//!
+//! The texts of `NetworkError` are shown to users, so each one says what to do next.
 
 use std::net::Ipv4Addr;
 
@@ -160,7 +163,8 @@ pub fn check_allocation(
     range: Cidr,
     subnet: Cidr,
 ) -> Result<(), NetworkError> {
-    // The allocator serves these from the half without networks.
+    // A subnet that covers the whole allocation range is safe, because the allocator then uses only
+    // the half of the range that has no named networks.
     if subnet.includes(range) {
         return Ok(());
     }
@@ -175,7 +179,7 @@ pub fn check_allocation(
     }
 }
 
-/// Same as [`check_allocation`], for a given address.
+/// Like [`check_allocation`], but for a specific address that a client claims.
 ///
 /// # Errors
 /// If the address is a gateway or on a blocked network, or its prefix is shorter than that of its
@@ -216,6 +220,7 @@ mod tests {
             internal: false,
             gateway: None,
         };
+
         for error in [
             NetworkError::OtherKind(network.clone()),
             NetworkError::OtherSubnet(network),

@@ -10,12 +10,12 @@
 //! **The address ring decides.** A name's hash selects a slot of the pool (`pool.rs`), and the host
 //! that owns the slot's first address is its *arbiter* (`arbiter.rs`). Hosts that create one name
 //! at the same time therefore ask the same arbiter. Slots of unreachable hosts are skipped, so the
-//! sides of a partition choose different ones. Addresses come from the ring as always, and so are
-//! never used twice. With host keys the ring covers all unicast addresses, so the user can give any
-//! subnet.
+//! sides of a partition choose different ones. Container addresses still come from the ring, and so
+//! are never used twice. With host keys the ring covers all unicast addresses, so the user can give
+//! any subnet.
 //!
-//! **No host is needed.** Each host keeps a few slots, and some addresses of the networks, in
-//! reserve (`reserve.rs`).
+//! **No single host is essential.** Each host keeps a few slots, and some addresses of the
+//! networks, in reserve (`reserve.rs`).
 //!
 //! **The older network wins** if two meet after a partition. Containers are never renumbered: the
 //! table marks the younger network until they have been recreated.

@@ -1,4 +1,4 @@
-//! The networks that a member of a cluster with host keys may have (control.md 11.6).
+//! Limits on the networks that each member may use in a cluster with host keys (control.md 11.6).
 
 use std::sync::Arc;
 
@@ -34,8 +34,9 @@ impl MemberLimits {
             .is_some_and(|host| host.may_use_network(name.as_str()))
     }
 
-    /// Orders hosts as owners of a new network's addresses, which they could withhold: the most
-    /// trusted one first.
+    /// Returns how little `host` is trusted as the owner of a new network's addresses, which it
+    /// could refuse to hand out. Admins get the lowest value, and hosts that are limited to certain
+    /// projects the highest.
     pub(crate) fn distrust(&self, host: PeerName) -> u8 {
         match self.members.get(host) {
             Some(host) if host.role == HostRole::Admin => 0,
@@ -44,7 +45,7 @@ impl MemberLimits {
         }
     }
 
-    /// Checks that a host may use a network besides these subnets.
+    /// Checks that `host` may use `network`, given that it already uses the subnets in `others`.
     pub(crate) fn check(
         &self,
         host: PeerName,
@@ -58,8 +59,8 @@ impl MemberLimits {
 
         let mut quota = AddressQuota::new(self.pool, host);
         for subnet in others.filter(|subnet| *subnet != network.subnet) {
-            // A subnet from before a grant was withdrawn doesn't keep the host from using other
-            // blocks.
+            // Ignore existing subnets that exceed the quota, as happens after a grant is withdrawn.
+            // They should not stop the host from using other address blocks.
             let _ = quota.take(subnet);
         }
 

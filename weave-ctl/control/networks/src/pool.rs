@@ -44,7 +44,8 @@ impl SubnetPool {
     }
 }
 
-/// Union of subnets, as the end of each outermost one by its start.
+/// Union of subnets. Only the outermost subnets are stored, as a map from start address to end
+/// address.
 #[derive(Debug, Default)]
 pub(crate) struct SubnetUnion(BTreeMap<Address, Address>);
 
@@ -106,9 +107,11 @@ mod tests {
 
     #[test]
     fn a_nested_subnet_does_not_hide_the_outer_one() {
-        let subnets = SubnetUnion::from_iter(
-            ["10.40.1.0/24", "10.40.0.0/16"].map(|text| text.parse().unwrap()),
-        );
+        let subnets: SubnetUnion = ["10.40.1.0/24", "10.40.0.0/16"]
+            .into_iter()
+            .map(|text| text.parse::<Cidr>().unwrap())
+            .collect();
+
         assert!(subnets.overlaps("10.40.8.0/22".parse().unwrap()));
         assert!(!subnets.overlaps("10.41.0.0/22".parse().unwrap()));
     }

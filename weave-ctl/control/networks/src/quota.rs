@@ -1,4 +1,5 @@
-//! The share of each block of addresses that one member's networks may have (control.md 11.6).
+//! Quotas that limit how much of each private address block one member's networks may use
+//! (control.md 11.6).
 
 use std::net::Ipv4Addr;
 
@@ -14,13 +15,13 @@ const PRIVATE_BLOCKS: [Cidr; 4] = [
     block(Ipv4Addr::new(172, 16, 0, 0), 12),
     block(Ipv4Addr::new(192, 168, 0, 0), 16),
 ];
-/// Number of public addresses that count as one further block. Projects use such subnets by
-/// mistake, as in 172.32.0.0/16.
+/// For quotas, all public addresses together count as one more block of this size. Some projects
+/// use public subnets by mistake, such as 172.32.0.0/16.
 const PUBLIC_SIZE: u64 = 1 << 19;
-/// Prefix length of the part of a block that even the smallest subnet counts as.
+/// A subnet with a longer prefix than this is charged to the quota as if it had this prefix length.
 const SMALLEST_UNIT: u8 = 24;
-/// For a host with a scope, that part is a sixteenth of the block: its prefix is this many bits
-/// longer than the block's.
+/// A host that is limited to certain projects is charged at least a sixteenth of the block for each
+/// subnet. Such a part has a prefix this many bits longer than the block's.
 const SIXTEENTH_BITS: u8 = 4;
 
 const fn block(first: Ipv4Addr, prefix_len: u8) -> Cidr {
@@ -73,11 +74,11 @@ impl AddressQuota {
         }
     }
 
-    /// Counts a subnet if it fits. One outside the pool also takes a slot of the pool, which limits
-    /// the number of networks.
+    /// Charges `subnet` to the quota if it fits. A subnet outside the pool is also charged one slot
+    /// of the pool, which limits the total number of networks.
     ///
     /// # Errors
-    /// The share that the subnet would exceed, in words.
+    /// A description of the share that the subnet would exceed, such as "half of 10.0.0.0/8".
     pub(crate) fn take(&mut self, subnet: Cidr) -> Result<(), String> {
         let Some(fraction) = self.fraction else {
             return Ok(());
@@ -105,8 +106,8 @@ impl AddressQuota {
         Ok(())
     }
 
-    /// Returns the addresses that others can hardly use beside a subnet. Sixteen tiny subnets would
-    /// otherwise block every /16 in 172.16.0.0/12.
+    /// Returns the enclosing subnet that is charged for `subnet`, because other hosts can hardly
+    /// use the rest of it. Otherwise sixteen tiny subnets could block every /16 in 172.16.0.0/12.
     fn spoiled_by(&self, subnet: Cidr, block: Option<Cidr>) -> Cidr {
         let unit = match block {
             Some(block) if self.has_scope => block.prefix_len + SIXTEENTH_BITS,
@@ -135,7 +136,7 @@ impl AddressQuota {
         let used = &mut self.used_in_blocks[position.unwrap_or(PRIVATE_BLOCKS.len())];
         let total = *used + spoiled.size();
 
-        // A subnet that reaches beyond a private block would take all of it.
+        // Always refuse a subnet that contains a whole private block.
         let covered = PRIVATE_BLOCKS
             .into_iter()
             .find(|block| subnet.includes(*block));

@@ -1,8 +1,8 @@
 //! Registry of named networks, which is this crate's interface to the node.
 //!
-//! `NetworkRegistry` owns the gossiped records, this host's holds, the pending requests and the
-//! arbiter, and derives the table of networks from the records. `RegistryView` is the read-only
-//! snapshot on which requests and the arbiter base their decisions.
+//! `NetworkRegistry` owns the gossiped records, this host's uses of networks, the pending requests
+//! and the arbiter, and derives the table of networks from the records. `RegistryView` is the
+//! read-only snapshot on which requests and the arbiter base their decisions.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -35,8 +35,8 @@ use crate::requests::{Answer, NetworkRequest, NetworkRequests, RETRY_INTERVAL};
 use crate::uses::NetworkUses;
 use crate::{NetworkError, reserve, table};
 
-/// Time after a change of the topology in which no network is created, because its record may be on
-/// the way.
+/// After a topology change, network creation waits this long, because a new peer's record with the
+/// same network may still be on the way.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 
 /// Settings of a [`NetworkRegistry`].
@@ -62,8 +62,9 @@ impl Config {
         }
     }
 
-    /// Returns whether a subnet from a host's record is accepted. A host whose default subnet is
-    /// too large still keeps the others' networks apart.
+    /// Returns whether a subnet from a host's record is valid for a network. This also works if the
+    /// local default subnet is too large to leave a pool, so that this host still isolates the
+    /// networks of other hosts.
     fn accepts(&self, table: &Networks, subnet: Cidr) -> bool {
         let half = network::free_half(self.range, self.default_subnet)
             .or_else(|| network::halves(self.range).map(|[_, upper]| upper));
@@ -84,7 +85,7 @@ pub(crate) struct RegistryView<'a> {
     pub(crate) ring: Option<&'a Ring>,
     /// Whether the records of new neighbours have had time to arrive.
     pub(crate) is_settled: bool,
-    /// `None` without host keys.
+    /// Scopes and quotas of the members; `None` without host keys.
     pub(crate) limits: Option<MemberLimits>,
 }
 
@@ -96,7 +97,8 @@ impl RegistryView<'_> {
             .is_none_or(|limits| limits.may_use(host, name))
     }
 
-    /// Returns whether a host may end another one's hold on a network.
+    /// Returns whether `host` may make the host `holder` stop using a network. With host keys, only
+    /// an admin may do that to another host.
     pub(crate) fn may_remove(&self, host: PeerName, holder: PeerName) -> bool {
         host == holder
             || self
@@ -124,7 +126,8 @@ impl RegistryView<'_> {
             .map_or(Ok(()), |limits| limits.check(host, network, others))
     }
 
-    /// Returns the host that decides about a subnet; `None` if no network can have that.
+    /// Returns the host that decides on proposals for `subnet`; `None` if no network may use that
+    /// subnet.
     pub(crate) fn arbiter(&self, subnet: Cidr) -> Option<PeerName> {
         let ring = self.ring.filter(|ring| ring.range.contains(subnet.addr))?;
         if !is_subnet(subnet) || !self.table.admits(subnet) {
@@ -137,9 +140,9 @@ impl RegistryView<'_> {
         }
     }
 
-    /// Returns the hosts that may decide about a subnet, the preferred one first. A user can't fall
-    /// back on another subnet than a custom one, so there each owner of addresses stands in for the
-    /// arbiter.
+    /// Returns the hosts that may decide on `subnet`, the preferred one first. A subnet that the
+    /// user chose cannot be swapped for another if its arbiter is down, so any owner of its
+    /// addresses may then decide instead.
     pub(crate) fn arbiters(&self, subnet: Cidr) -> Vec<PeerName> {
         let mut all: Vec<_> = self.arbiter(subnet).into_iter().collect();
         if !all.is_empty() && self.table.is_custom(subnet) {
@@ -148,7 +151,7 @@ impl RegistryView<'_> {
         all
     }
 
-    /// Names the one of these hosts that the user should start: an admin, if there is one.
+    /// Describes which of `hosts` the user should start, for an error message. Prefers an admin.
     pub(crate) fn describe_hosts(&self, hosts: BTreeSet<PeerName>) -> String {
         let members = self.limits.as_ref().map(|limits| &limits.members);
         let known = hosts.into_iter().filter_map(|host| members?.get(host));
@@ -193,7 +196,7 @@ pub struct NetworkRegistry {
     uses: NetworkUses,
     requests: NetworkRequests,
     arbiter: Arbiter,
-    /// `None` without host keys.
+    /// Scopes and quotas of the members; `None` without host keys.
     limits: Option<MemberLimits>,
     table: Arc<Networks>,
     taken: Arc<SubnetUnion>,
@@ -266,7 +269,7 @@ impl NetworkRegistry {
     /// Starts a request, whose result [`Self::take_answers`] returns.
     ///
     /// # Errors
-    /// If a network is outside this host's scope, or is to be removed and does not exist.
+    /// If a network is outside this host's scope, or a network to remove does not exist.
     pub fn request(
         &mut self,
         now: Now,
@@ -299,13 +302,14 @@ impl NetworkRegistry {
         self.requests.cancel(id);
     }
 
-    /// Returns whether a request waits, for which the address ring has to be created.
+    /// Returns whether any request is pending. If so, the caller must make sure that the address
+    /// ring gets created.
     #[must_use]
     pub fn has_requests(&self) -> bool {
         !self.requests.is_empty()
     }
 
-    /// Gives up the requests that wait, and returns them.
+    /// Abandons all pending requests, and returns their IDs.
     pub fn take_waiting(&mut self) -> Vec<RequestId> {
         self.requests.take_waiting()
     }
@@ -351,7 +355,7 @@ impl NetworkRegistry {
         self.records.set_owners(out, allocator.ring().owners());
         self.recover(now, allocator);
 
-        // Messages of this host to itself are handled in the next round.
+        // Repeat until no messages are left, because this host can send messages to itself.
         loop {
             self.update_table(now);
             self.publish(out, allocator);
@@ -382,7 +386,8 @@ impl NetworkRegistry {
         }
     }
 
-    /// Takes back the networks of containers that have outlived this host's data.
+    /// Restores this host's networks after it has lost its data, from its old record that other
+    /// peers still have. Only networks in which containers still have addresses are restored.
     fn recover(&mut self, now: Now, allocator: &Allocator) {
         let earlier = self.records.hosts.take_overtaken().unwrap_or_default();
         for used in earlier.uses.into_iter().take(MAX_NETWORKS) {
@@ -393,7 +398,8 @@ impl NetworkRegistry {
                     .addresses_in_use()
                     .any(|cidr| cidr.network() == subnet)
             {
-                // A network that this host knows itself takes precedence.
+                // Ignore failures: if the old network overlaps one that this host uses now, the
+                // current one wins.
                 let _ = self
                     .uses
                     .acquire(now, used.definition, &NetworkReference::Addresses);
@@ -426,7 +432,7 @@ impl NetworkRegistry {
         }
     }
 
-    /// Makes this host's record match its holders and addresses.
+    /// Updates this host's gossiped record from the networks and addresses that it uses.
     fn publish(&mut self, out: &mut dyn ChannelContext, allocator: &Allocator) {
         let now = out.now();
         self.uses.follow_winners(now, &self.table);
@@ -440,8 +446,9 @@ impl NetworkRegistry {
                 prefix_len: 32,
                 ..cidr
             };
-            // A subnet may also span the pool, as that of a container from before the default
-            // subnet was made smaller does.
+            // Fall back to the single address if its subnet is not valid for a network. For
+            // example, a container created before the default subnet was shrunk has a subnet that
+            // spans the whole pool.
             let mut candidates = [cidr.network(), single].into_iter();
             occupied.extend(candidates.find(|subnet| self.table.admits(*subnet)));
         }

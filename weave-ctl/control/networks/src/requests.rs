@@ -26,33 +26,33 @@ use crate::uses::NetworkUses;
 
 /// Interval at which a request repeats its message.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// Time after which an arbiter that has not decided is passed over, if it may run Weave Net, which
-/// never answers.
+/// How long to wait for an arbiter that may run Weave Net, which never answers, before skipping it.
 const ARBITER_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same for an arbiter that runs weave. It is only slow, as one that has crashed or is cut off
-/// leaves the topology sooner. Another arbiter may grant the same name with another subnet.
+/// How long to wait for an arbiter that runs weave. Such an arbiter is probably just slow, because
+/// a crashed one would leave the topology sooner. Skipping it is risky, since another arbiter may
+/// give the same name a different subnet.
 const SLOW_ARBITER_TIMEOUT: Duration = Duration::from_secs(40);
-/// Time for which later requests pass over that arbiter too.
+/// How long later requests also skip an arbiter that has timed out.
 const SILENT_TIME: Duration = Duration::from_secs(60);
 /// Time limit of a creation on a host whose address ring is missing, or does not cover the subnet.
 const RING_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time limit of any other creation.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Time limit of a removal. A network that seems to be in use also waits, as its last container may
-/// just have ended.
+/// Time limit for removing a network. A network that appears to be in use is also given this long,
+/// because its last container may have just stopped.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Request about a network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NetworkRequest {
-    /// Finds or creates a network, and adds the holder. An external subnet must overlap none of
-    /// these routes of the host.
+    /// Finds or creates a network, and adds the reference to it. A subnet outside the
+    /// allocation range must not overlap any of the given host routes.
     Acquire(NetworkSpec, NetworkReference, Vec<Route>),
-    /// Takes a holder from all networks of this host.
+    /// Removes the reference from all networks on this host.
     Release(NetworkReference),
-    /// Takes [`NetworkReference::User`] from this host's networks with this name.
+    /// Removes [`NetworkReference::User`] from this host's networks with this name.
     Withdraw(NetworkName),
-    /// Ends a network on all hosts, unless it is in use.
+    /// Removes a network on all hosts, unless it is in use.
     Remove(NetworkName),
 }
 
@@ -81,8 +81,8 @@ struct SubnetSearch {
     proposal: Option<SubnetProposal>,
     /// Subnets that their arbiters have refused.
     refused: BTreeSet<Cidr>,
-    /// Whether an arbiter has timed out. This host's slots then come first, so that the request
-    /// ends soon.
+    /// Whether an arbiter has timed out. The search then prefers slots that this host decides on
+    /// itself, so that the request finishes quickly.
     prefers_own: bool,
     granted: Option<NetworkDefinition>,
 }
@@ -98,7 +98,7 @@ struct SubnetProposal {
 #[derive(Default)]
 pub(crate) struct NetworkRequests {
     pending: BTreeMap<RequestId, PendingNetworkRequest>,
-    /// Arbiters that have timed out, each with the time until which it is passed over.
+    /// Arbiters that have timed out, each with the time until which it is skipped.
     silent: BTreeMap<PeerName, Now>,
     answers: Vec<(RequestId, Answer)>,
 }
@@ -209,7 +209,7 @@ impl NetworkRequests {
     }
 }
 
-/// Returns the time for which a host's verdict is waited for.
+/// Returns how long to wait for the verdict of `arbiter`.
 fn verdict_timeout(out: &dyn ChannelContext, arbiter: PeerName) -> Duration {
     let runs_weave = out.locked_keys().is_some()
         || (!out.is_weave_net(arbiter) && out.membership().neighbours.contains(&arbiter));
@@ -220,8 +220,8 @@ fn verdict_timeout(out: &dyn ChannelContext, arbiter: PeerName) -> Duration {
     }
 }
 
-/// Shortest prefix of a route to one network. The private blocks 10.0.0.0/8 and 172.16.0.0/12 are
-/// shorter.
+/// A route with at least this prefix length is taken to lead to a real network. Routes for the
+/// whole private blocks 10.0.0.0/8 and 172.16.0.0/12 have shorter prefixes.
 const MIN_SPECIFIC_PREFIX: u8 = 13;
 
 /// Tells whether a host can be expected to answer.
@@ -245,8 +245,8 @@ impl PendingNetworkRequest {
                 Ok(RequestStep::Done(None))
             }
             NetworkRequest::Remove(name) => {
-                // No other host's use may keep this one from withdrawing its acceptance of an
-                // external subnet.
+                // Always withdraw this host's acceptance of a subnet outside the allocation range,
+                // even if other hosts still use the network and the removal then fails.
                 uses.release(&NetworkReference::User, |network| {
                     network.name == name && view.table.is_external(network.subnet)
                 });
@@ -274,7 +274,7 @@ impl PendingNetworkRequest {
         }
     }
 
-    /// Returns the network that a name stands for, from the table or from an arbiter.
+    /// Returns the network with this name, from the table or from an arbiter.
     fn find(&self, view: &RegistryView<'_>, name: &NetworkName) -> Option<NetworkDefinition> {
         view.pool?;
         if let Some(entry) = view.table.named(name.as_str()) {
@@ -283,8 +283,8 @@ impl PendingNetworkRequest {
 
         self.search.granted.clone().filter(|granted| {
             let subnet = granted.network.subnet;
-            // The arbiter's word is not enough to put containers into the subnet of another
-            // network.
+            // Don't trust the arbiter blindly: with host keys, reject a granted subnet that
+            // overlaps another network.
             view.arbiter(subnet).is_some()
                 && (view.limits.is_none() || view.overlapping(subnet).is_none())
         })
@@ -302,7 +302,8 @@ impl PendingNetworkRequest {
         if let Some(subnet) = spec.subnet {
             check_given(view, pool, subnet)?;
             check_routes(view, subnet, routes)?;
-            // Only Docker can tell that the containers in a subnet were on this network.
+            // The subnet already has containers but no network. Only a Docker network may adopt it,
+            // because only Docker knows that those containers belong to this network.
             if view.taken.has(subnet)
                 && !matches!(
                     self.request,
@@ -335,18 +336,7 @@ impl PendingNetworkRequest {
             return Ok(RequestStep::Wait);
         }
 
-        let subnet = match spec.subnet {
-            Some(subnet) if self.search.refused.contains(&subnet) => {
-                return Err(NetworkError::Occupied(subnet));
-            }
-            Some(subnet) if view.table.is_custom(subnet) || view.owners(subnet).all(responds) => {
-                subnet
-            }
-            Some(subnet) => return Err(unconfirmed(view, subnet, responds)),
-            None => self
-                .search
-                .choose(view, pool, responds, &spec.name, routes)?,
-        };
+        let subnet = self.choose_subnet(view, pool, responds, spec, routes)?;
 
         view.arbiter(subnet).ok_or(NetworkError::NoRing)?;
         let arbiter = view
@@ -367,6 +357,34 @@ impl PendingNetworkRequest {
 
         view.check_limits(view.own, &network, std::iter::empty())?;
 
+        Ok(self.propose(now, arbiter, network))
+    }
+
+    /// Returns the subnet to propose next: the one that the user has given, or else the best free
+    /// slot of the pool.
+    fn choose_subnet(
+        &self,
+        view: &RegistryView<'_>,
+        pool: SubnetPool,
+        responds: Responds<'_>,
+        spec: &NetworkSpec,
+        routes: &[Route],
+    ) -> Result<Cidr, NetworkError> {
+        match spec.subnet {
+            Some(subnet) if self.search.refused.contains(&subnet) => {
+                Err(NetworkError::Occupied(subnet))
+            }
+            Some(subnet) if view.table.is_custom(subnet) || view.owners(subnet).all(responds) => {
+                Ok(subnet)
+            }
+            Some(subnet) => Err(unconfirmed(view, subnet, responds)),
+            None => self.search.choose(view, pool, responds, &spec.name, routes),
+        }
+    }
+
+    /// Records a proposal, and returns the step that sends it. Repeating a proposal to the same
+    /// arbiter does not restart its timeout.
+    fn propose(&mut self, now: Now, arbiter: PeerName, network: Network) -> RequestStep {
         let earlier = self
             .search
             .proposal
@@ -377,10 +395,8 @@ impl PendingNetworkRequest {
             arbiter,
             since: earlier.map_or(now, |earlier| earlier.since),
         });
-        Ok(RequestStep::Send(vec![(
-            arbiter,
-            NetworkMessage::Propose(network),
-        )]))
+
+        RequestStep::Send(vec![(arbiter, NetworkMessage::Propose(network))])
     }
 
     fn remove(
@@ -470,9 +486,9 @@ impl SubnetSearch {
         slot: Cidr,
         responds: Responds<'_>,
         routes: &[Route],
-    ) -> (bool, bool, bool, Option<Option<u8>>) {
-        // An unreachable host with addresses in the slot may have returned to the network that had
-        // it last.
+    ) -> SlotRank {
+        // Avoid a slot in which an unreachable host owns addresses. That host may still be using it
+        // for the network that had the slot before.
         let is_doubtful = !view.owners(slot).all(responds);
         let is_slow = self.prefers_own && view.arbiter(slot) != Some(view.own);
         let is_routed = check_routes(view, slot, routes).is_err();
@@ -481,8 +497,28 @@ impl SubnetSearch {
             .as_ref()
             .map(|limits| view.owners(slot).map(|owner| limits.distrust(owner)).max());
 
-        (is_routed, is_doubtful, is_slow, distrust)
+        SlotRank {
+            is_routed,
+            is_doubtful,
+            is_slow,
+            distrust,
+        }
     }
+}
+
+/// Drawbacks of a free slot, from the most to the least serious. The slot with the lowest rank is
+/// chosen.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SlotRank {
+    /// The slot overlaps a route of this host.
+    is_routed: bool,
+    /// A host that owns addresses in the slot does not respond.
+    is_doubtful: bool,
+    /// An arbiter has already timed out, and this slot would need another remote arbiter.
+    is_slow: bool,
+    /// How little the least trusted owner of the slot's addresses is trusted; `None` without host
+    /// keys.
+    distrust: Option<Option<u8>>,
 }
 
 fn unconfirmed(view: &RegistryView<'_>, subnet: Cidr, responds: Responds<'_>) -> NetworkError {
@@ -528,20 +564,20 @@ fn check_given(
     Ok(())
 }
 
-/// Checks that an external subnet hides no destination of this host. The allocation range was
-/// checked at the launch.
+/// Checks that a subnet outside the allocation range does not shadow one of this host's routes. The
+/// allocation range itself was checked at launch.
 fn check_routes(
     view: &RegistryView<'_>,
     subnet: Cidr,
     routes: &[Route],
 ) -> Result<(), NetworkError> {
-    // A VPN's default route, or its route for a whole private block, doesn't show that anything
-    // uses the subnet.
+    // Ignore broad routes, such as a VPN's default route or its route for a whole private block.
+    // They don't show that anything uses the subnet.
     let specific = routes.iter().filter(|route| {
         route.destination.prefix_len >= MIN_SPECIFIC_PREFIX || subnet.includes(route.destination)
     });
-    // weave's own route, which keeps Docker out of the subnet, may briefly outlast the previous
-    // network.
+    // Also ignore the /32 route that weave adds to keep Docker out of the subnet. It may briefly
+    // outlast the previous network.
     let reservation = Cidr {
         prefix_len: 32,
         ..subnet
@@ -557,8 +593,9 @@ fn check_routes(
     }
 }
 
-/// Checks that the user or an admin has accepted a subnet outside the pool. A member could
-/// otherwise take a network's name first, with the addresses of a server that its containers use.
+/// Checks that the user or an admin has accepted a subnet outside the pool. Otherwise a member
+/// could create a network with this name first, and choose a subnet that captures traffic to a
+/// server that the containers use.
 fn check_accepted(
     view: &RegistryView<'_>,
     spec: &NetworkSpec,
@@ -578,8 +615,8 @@ fn check_accepted(
         return Ok(());
     }
 
-    // Containers take the subnet's first address for their host, unless their operator has named
-    // another gateway.
+    // Containers expect their host at the subnet's first address. Accept a different gateway only
+    // if the operator has asked for it.
     let is_gateway_accepted = network.gateway.is_none()
         || network.gateway == spec.gateway.for_new(network.subnet)
         || spec.gateway == GatewayChoice::NoneIfNew;
@@ -590,7 +627,8 @@ fn check_accepted(
     Ok(())
 }
 
-/// Returns what keeps `weave network rm` from ending a host's use.
+/// Describes what on `host` prevents `weave network rm` from removing the network; `None` if
+/// nothing does.
 fn describe_use(host: &NetworkUser) -> Option<String> {
     let what = match host.holders.last()? {
         NetworkReference::User => return None,

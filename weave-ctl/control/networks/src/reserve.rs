@@ -1,5 +1,5 @@
-//! Address space that this host asks for before it needs it, so that it can do without the others
-//! (control.md 11.4).
+//! Address space that this host requests in advance, so that it can create networks and containers
+//! while other hosts are unreachable (control.md 11.4).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use crate::registry::RegistryView;
 
 /// Number of hosts that keep addresses of a network without using it, on average.
 const KEEPERS: u64 = 8;
-/// Number of hosts that keep slots, on average.
+/// Average number of hosts that keep a reserve of slots, the free subnets for new networks.
 const SLOT_KEEPERS: u64 = 32;
 /// Largest number of slots that a host keeps. Each Compose project needs one to three.
 const MAX_RESERVE: usize = 32;
@@ -41,8 +41,8 @@ pub(crate) fn needs(
         .collect();
     let hosts = permanent.len().max(1) as u64;
     let is_keeper = |subnet: Cidr, keepers: u64| {
-        // A static address in a custom subnet needs its owner, which should be a host of that
-        // network.
+        // Keep no reserve in a subnet outside the pool. Claiming a static address there needs the
+        // address's owner, which should therefore be a host that uses the network.
         pool.0.includes(subnet)
             && !allocator.is_ephemeral()
             && mix(view.own.as_u64() ^ u64::from(subnet.addr)) % hosts < keepers
@@ -90,7 +90,7 @@ fn reserve_size(pool: SubnetPool, hosts: u64) -> usize {
 
 /// Slots in which there is no network.
 struct FreeSlots {
-    /// Their number, by the host that decides about them.
+    /// Number of free slots by arbiter.
     by_arbiter: BTreeMap<PeerName, usize>,
     first_own: Option<Cidr>,
 }
@@ -120,8 +120,19 @@ impl FreeSlots {
         self.by_arbiter.get(&host).copied().unwrap_or_default()
     }
 
-    /// Returns a block of free slots and its owner, who is to give half of it; `None` while this
-    /// host's reserve is nearly full.
+    /// Returns whether `donor` is another, reachable host with at least `min_slots` free slots.
+    fn can_spare(
+        &self,
+        out: &dyn ChannelContext,
+        view: &RegistryView<'_>,
+        donor: PeerName,
+        min_slots: usize,
+    ) -> bool {
+        donor != view.own && out.is_known(donor) && self.of(donor) >= min_slots
+    }
+
+    /// Returns a block of free slots, and the owner to ask for half of it; `None` if this host's
+    /// reserve is nearly full.
     fn block_to_ask_for(
         &self,
         out: &dyn ChannelContext,
@@ -136,10 +147,12 @@ impl FreeSlots {
 
         // Only a host without any slot takes from the reserve of another. Two hosts would otherwise
         // trade slots forever.
-        let can_spare = |donor| {
-            donor != view.own && out.is_known(donor) && (own == 0 || self.of(donor) > 2 * reserve)
-        };
-        if !self.by_arbiter.keys().copied().any(can_spare) {
+        let min_slots = if own == 0 { 0 } else { 2 * reserve + 1 };
+        if !self
+            .by_arbiter
+            .keys()
+            .any(|donor| self.can_spare(out, view, *donor, min_slots))
+        {
             return None;
         }
 
@@ -154,7 +167,7 @@ impl FreeSlots {
             .find_map(|block| {
                 let owner = view.arbiter(block)?;
                 let is_whole = view.owners(block).all(|other| other == owner);
-                (is_whole && can_spare(owner)).then_some((owner, block))
+                (is_whole && self.can_spare(out, view, owner, min_slots)).then_some((owner, block))
             })
     }
 }

@@ -47,7 +47,8 @@ pub(crate) fn entries<'a>(
     }
 
     let mut entries: Vec<_> = entries.into_values().collect();
-    // This host's networks stay apart whatever its options or other hosts say.
+    // Always keep the networks that this host uses, so that they stay isolated whatever its options
+    // or other hosts say.
     entries.retain(|entry| !entry.local.is_empty() || accepts(entry.network.subnet));
     for entry in &mut entries {
         entry.created = confirmed
@@ -63,7 +64,8 @@ pub(crate) fn entries<'a>(
     entries
 }
 
-/// Marks each network that disagrees with one before it.
+/// Marks each network that conflicts with an earlier one in the list: as blocked if their subnets
+/// overlap, or as superseded if they have the same name.
 fn mark_conflicts(entries: &mut [NetworkEntry]) {
     let mut subnets = SubnetUnion::default();
     let mut names = BTreeSet::new();
@@ -110,8 +112,13 @@ mod tests {
         ];
         let pool: Cidr = "10.40.0.0/13".parse().unwrap();
         let accepts = |subnet| crate::pool::is_subnet(subnet) && pool.includes(subnet);
+
         let entries = entries(records.iter(), accepts, records[0].peer);
-        let states = Vec::from_iter(entries.iter().map(|entry| (entry.state, entry.users.len())));
+        let states: Vec<_> = entries
+            .iter()
+            .map(|entry| (entry.state, entry.users.len()))
+            .collect();
+
         assert_eq!(
             states,
             [

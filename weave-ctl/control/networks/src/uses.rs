@@ -1,4 +1,8 @@
 //! The networks that this host uses, and why.
+//!
+//! Each reason is a `NetworkHolder`: the user has created the network, a Docker network refers to
+//! it, or the host has addresses in it. The host stops using a network when its last reason is
+//! gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,12 +16,13 @@ use weave_types::network::{
 use crate::channel::{HostNetworkUse, NetworkDefinition};
 use crate::error::{NetworkError, check_spec};
 
-/// Time for which a client can keep a network before it has an address in it.
+/// How long a network stays in use for a client that has requested it but has no address in it yet.
 const LEASE: Duration = Duration::from_secs(60);
-/// Length of the lease if the host already has addresses there, and so gets another one at once.
+/// Shorter lease for a network in which the host already has addresses, and can therefore allocate
+/// immediately.
 const SHORT_LEASE: Duration = Duration::from_secs(1);
 
-/// Uses of this host. Their subnets are disjoint.
+/// The networks that this host uses. Their subnets do not overlap.
 pub(crate) struct NetworkUses {
     uses: BTreeMap<Network, HostNetworkUse>,
     /// Time until which a network keeps [`NetworkReference::Addresses`] without an address.
@@ -43,13 +48,14 @@ impl NetworkUses {
         self.uses.contains_key(network)
     }
 
-    /// Returns the end of the first lease.
+    /// Returns the time at which the next lease expires.
     pub(crate) fn next_deadline(&self) -> Option<Now> {
         self.leases.values().min().copied()
     }
 
-    /// Returns the network that a Docker network already has. It cannot change its subnet, even if
-    /// that is superseded.
+    /// Returns the network that `holder` already uses, if it cannot switch to another subnet. That
+    /// is true for a Docker network or an explicit subnet, even if an older network with the same
+    /// name has superseded this one.
     pub(crate) fn pinned(
         &self,
         spec: &NetworkSpec,
@@ -71,7 +77,7 @@ impl NetworkUses {
             .map(|used| used.definition.clone())
     }
 
-    /// Adds a client's holder to a network, and takes it from other networks with that name.
+    /// Records that `holder` uses a network, and no longer uses other networks with the same name.
     pub(crate) fn acquire(
         &mut self,
         now: Now,
@@ -124,7 +130,7 @@ impl NetworkUses {
         Ok(())
     }
 
-    /// Takes a holder from the selected networks.
+    /// Removes `holder` from the selected networks, and drops those that are then unused.
     pub(crate) fn release(
         &mut self,
         holder: &NetworkReference,
@@ -143,8 +149,8 @@ impl NetworkUses {
         self.release(&NetworkReference::User, |network| network.name == *name);
     }
 
-    /// Holds exactly the networks in which this host has addresses, and those with a lease. Returns
-    /// the other addresses.
+    /// Updates [`NetworkHolder::Addresses`], so that it is set on exactly the networks in which
+    /// this host has an address or a lease. Returns the addresses that are in no named network.
     pub(crate) fn follow_addresses(
         &mut self,
         now: Now,
@@ -164,7 +170,8 @@ impl NetworkUses {
             if let Some(until) = self.leases.get_mut(*network) {
                 *until = (now + SHORT_LEASE).min(*until);
             }
-            // The table has room for the network, and no other one of this host overlaps it.
+            // This cannot fail: the network is in the table, so it fits and overlaps no other
+            // network of this host.
             let _ = self.add(NetworkDefinition::from(*entry), NetworkReference::Addresses);
         }
 
@@ -176,8 +183,8 @@ impl NetworkUses {
         others
     }
 
-    /// Moves [`NetworkReference::User`] from superseded networks to the older ones, so that the
-    /// former end with their containers.
+    /// Moves [`NetworkHolder::User`] from each superseded network to the older network with the
+    /// same name. The superseded network then disappears with its last container.
     pub(crate) fn follow_winners(&mut self, now: Now, table: &Networks) {
         for entry in table.all() {
             if entry.state != NetworkStanding::Active
@@ -189,9 +196,9 @@ impl NetworkUses {
             {
                 self.remove(&entry.network.name);
 
-                // The operator has agreed neither to a subnet that another member has chosen, nor
-                // to another kind of network. The next command that names the network asks for that
-                // consent.
+                // Don't switch automatically to a subnet that another member chose, or between
+                // internal and non-internal, because the operator has not agreed to that. The next
+                // command that names the network asks for consent.
                 let other = &winner.network;
                 let is_chosen =
                     table.is_custom(other.subnet) && other.subnet != entry.network.subnet;
@@ -199,7 +206,8 @@ impl NetworkUses {
                     continue;
                 }
 
-                // If the two overlap, the other hosts keep the name.
+                // This fails if the two subnets overlap. The network then lives on through the
+                // other hosts that use it.
                 let _ = self.acquire(now, winner.into(), &NetworkReference::User);
             }
         }

@@ -1,4 +1,8 @@
-//! Address allocation: the allocator, and the requests that wait for it.
+//! Address allocation on this host.
+//!
+//! `HostAllocator` wraps the IPAM `Allocator`. It tracks the client requests that wait for the
+//! allocator, converts the allocator's replies into answers, and detects the changes that other
+//! parts of the node need to know about.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,8 +28,8 @@ pub(crate) enum AnswerTiming {
     AfterSave,
 }
 
-/// Part of the allocator's state from which the allowed addresses follow. Most allocations leave it
-/// as it is.
+/// The part of the allocator's state that determines which addresses each host may use. Most
+/// allocations do not change it.
 #[derive(PartialEq)]
 struct AddressLayout {
     owners: Vec<(Range, PeerName)>,
@@ -44,10 +48,9 @@ fn is_attached_with(containers: &[(OwnerId, Vec<Cidr>)], id: &str, wanted: Cidr)
 /// Allocator of this host.
 pub(crate) struct HostAllocator {
     allocator: Allocator,
-    /// Requests that wait for the allocator, each with whether its address may be returned before
-    /// it is saved.
+    /// Requests that wait for the allocator, each with the time at which it may be answered.
     waiting: BTreeMap<RequestId, AnswerTiming>,
-    /// Parts of the range that this host owned when it was last asked.
+    /// Parts of the range that this host owned at the last call of [`Self::take_own_ranges`].
     own_ranges: Vec<Cidr>,
     /// Layout at the last call of [`Self::take_layout_change`].
     layout: Option<AddressLayout>,
@@ -71,7 +74,8 @@ impl HostAllocator {
         &mut self.allocator
     }
 
-    /// Returns the allocator for a request whose answer [`Self::take_answers`] returns.
+    /// Marks `request` as waiting, and returns the allocator so that the caller can submit it. The
+    /// answer comes from [`Self::take_answers`].
     pub(crate) fn ask(&mut self, request: RequestId, timing: AnswerTiming) -> &mut Allocator {
         self.waiting.insert(request, timing);
         &mut self.allocator
@@ -113,7 +117,8 @@ impl HostAllocator {
             }
 
             let options = ClaimOptions {
-                // Otherwise recovered addresses would never be released (control.md 1.12).
+                // Mark Docker containers as such, or their recovered addresses would never be
+                // released (control.md 1.12).
                 is_container: is_docker_id(id),
                 no_error_on_unknown: true,
             };

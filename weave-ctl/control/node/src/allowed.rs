@@ -65,7 +65,7 @@ impl AllowedAddressSources<'_> {
         allowed
     }
 
-    /// Returns a subnet, and the IPv6 addresses that it implies.
+    /// Returns `subnet`, followed by the IPv6 prefix that is derived from it, if there is one.
     fn both_families(&self, subnet: Cidr) -> impl Iterator<Item = IpNetwork> + use<> {
         let implied = self.ipv6.filter(|range| {
             range
@@ -78,8 +78,9 @@ impl AllowedAddressSources<'_> {
         std::iter::once(subnet.into()).chain(implied)
     }
 
-    /// Returns the prefixes that a grant stands for. One for a router, such as 0.0.0.0/0, gives no
-    /// address of a container.
+    /// Returns the prefixes that a grant of `prefix` allows. Subnets managed by IPAM are cut out,
+    /// so that a wide grant for a router, such as 0.0.0.0/0, does not include the addresses of
+    /// containers.
     fn granted(&self, prefix: IpNetwork) -> Vec<IpNetwork> {
         let mut parts = vec![prefix];
         for hole in self
@@ -109,8 +110,8 @@ impl AllowedAddressSources<'_> {
         foreign.map(|entry| entry.network.subnet)
     }
 
-    /// Returns the subnets of this host's external networks that another host doesn't use, and so
-    /// wouldn't keep apart.
+    /// Returns the subnets of this host's networks outside the allocation range that `host` does
+    /// not use. That host would not isolate them from other traffic.
     fn unused_subnets(&self, host: &RosterHost) -> impl Iterator<Item = Cidr> {
         self.networks
             .external()
@@ -118,8 +119,8 @@ impl AllowedAddressSources<'_> {
             .map(|entry| entry.network.subnet)
     }
 
-    /// Returns the floating addresses. Only the hosts that were granted one may use it, whichever
-    /// member gets it in the ring.
+    /// Returns the floating addresses, which are small grants that can move between hosts. Only a
+    /// host with the grant may use such an address, no matter which member owns it in the ring.
     fn floating(&self) -> BTreeSet<Cidr> {
         let granted: Vec<_> = self
             .members

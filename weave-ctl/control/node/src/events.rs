@@ -1,4 +1,7 @@
 //! Inputs and outputs of a [`Node`](crate::Node).
+//!
+//! The daemon reports everything that happens as a `NodeInput`, and carries out each `NodeOutput`
+//! in order. These two types are the node's whole interface to sockets, the disk and the kernel.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -53,7 +56,7 @@ pub enum NodeInput {
     Applicant(ConnId, (PublicKey, Fingerprint, Applicant)),
     /// The kernel has a lease from an earlier daemon, which ends at this [`Time::since_boot`].
     Lease(Duration),
-    /// A handshake has ended in a refusal, with these records of the roster.
+    /// The remote has refused a handshake, and sent these roster records along with the refusal.
     Refused(Vec<String>),
     /// Event for the mesh: a received message, the end of a connection, a failed dial, the result
     /// of a lookup.
@@ -78,8 +81,8 @@ pub enum NodeInput {
     Unicast(PeerName, Vec<u8>),
     /// Same as [`NodeRequest::Save`], for a value whose owner does not wait for the disk.
     Save(String, Option<serde_json::Value>),
-    /// Reason why nothing can be saved; `None` when the disk works again. It precedes the result of
-    /// the save that has noticed the change.
+    /// Reason why nothing can be saved; `None` when the disk works again. This input arrives before
+    /// the result of the save that detected the change.
     Disk(Option<String>),
     /// Result of the oldest unanswered [`NodeOutput::Save`].
     Saved(Result<(), SaveFailure>),
@@ -111,7 +114,7 @@ pub struct NodeHandshake {
     pub is_trusted: bool,
 }
 
-/// News from the container runtime, with container IDs.
+/// Event from the container runtime, with container IDs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ContainerLife {
     Started(OwnerId),
@@ -141,10 +144,10 @@ pub enum NodeOutput {
     FindAttached,
     /// The parts of the address range that this host owns have changed.
     OwnRanges(Vec<Cidr>),
-    /// The addresses that this host may use have changed. The first flush also has this output.
+    /// The addresses that this host may use have changed. The first flush always emits this output.
     AddressUse(AddressUse),
-    /// The addresses that each host may use have changed; `None` unless only host keys count. The
-    /// first flush also has this output.
+    /// The addresses that each host may use have changed; `None` if the cluster does not require
+    /// host keys. The first flush always emits this output.
     AllowedAddresses(Option<Arc<AllowedAddresses>>),
     /// The addresses of the peers that the operator has given have changed.
     GivenPeers(Vec<SocketAddr>),
@@ -160,7 +163,7 @@ pub enum NodeOutput {
 /// Addresses that a host and its containers may use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AddressUse {
-    /// All, as the host is permanent.
+    /// The host is permanent, and may use all its addresses.
     Unlimited,
     /// The host may use only `ranges` of the subnets in `managed`, and only until `until`, a
     /// [`Time::since_boot`].
@@ -169,7 +172,8 @@ pub enum AddressUse {
         ranges: Vec<Range>,
         managed: Vec<Cidr>,
     },
-    /// None, as the host is ephemeral and has no lease.
+    /// The host may use no address, because it is ephemeral and has no lease, or is catching up
+    /// after a restore.
     Forbidden,
 }
 
@@ -209,7 +213,8 @@ pub enum ConnectionCommand {
     DialUdp {
         target: SocketAddr,
     },
-    /// Sends one datagram with a low TTL, which only opens this host's NAT.
+    /// Sends one datagram with a low TTL. It opens a mapping in this host's NAT without reaching
+    /// the target.
     OpenUdp {
         target: SocketAddr,
     },
@@ -225,8 +230,8 @@ pub enum ConnectionCommand {
     /// Answers an applicant with the records of the roster, or refuses it, and closes the
     /// connection.
     Joined(ConnId, Result<Vec<String>, AdmissionRefusal>),
-    /// An overlay of the connection works, which raises the memory limit for the messages of its
-    /// peer.
+    /// Reports that an overlay works on this connection, so that the memory limit for the peer's
+    /// messages can be raised.
     Proven(ConnId),
     Close(ConnId),
     /// Replaces what future handshakes announce and accept.
@@ -235,12 +240,13 @@ pub enum ConnectionCommand {
     KnownPeers(Vec<IpAddr>),
 }
 
-/// This host's part of a handshake.
+/// What this host announces and accepts in a handshake.
 #[derive(Debug, Clone)]
 pub struct HandshakeConfig {
     /// Features to announce. `conn_id` and `trusted` have to be set for each connection.
     pub features: PeerFeatures,
-    /// Accepted passwords, unless the credentials say that the cluster is locked.
+    /// Accepted passwords. They are ignored if the credentials show that the cluster requires host
+    /// keys.
     pub passwords: Option<Passwords>,
     /// Key of this host, and the roster.
     pub credentials: Option<Arc<Credentials>>,

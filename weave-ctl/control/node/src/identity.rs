@@ -14,7 +14,8 @@ const MIN_RENAME_INTERVAL: u64 = 3600;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerIdentity {
     pub name: PeerName,
-    /// Last short ID, which is preferred again: this kernel and other peers may still use it.
+    /// Short ID of the last run. It is reused if possible, because the kernel and other peers may
+    /// still be using it.
     pub short_id: Option<u16>,
     /// Time at which the name was chosen, in Unix seconds; 0 if unknown.
     #[serde(default)]
@@ -25,9 +26,9 @@ pub struct PeerIdentity {
     /// Reason why the name was changed after a conflict.
     #[serde(default)]
     pub renamed: Option<String>,
-    /// Whether this host has belonged to an address ring under an earlier name, or before it lost
-    /// its data. Such a host helps to create another ring only if no peer that it knows of can have
-    /// one.
+    /// Whether this host belonged to an address ring under an earlier name, or before it lost its
+    /// data. Such a host takes part in creating a new ring only if none of the peers that it knows
+    /// can still have the old one.
     #[serde(default)]
     pub had_ring: bool,
 }
@@ -36,7 +37,7 @@ impl PeerIdentity {
     /// Key under which the identity is saved.
     pub const KEY: &str = "identity";
 
-    /// Creates an identity of which only the name is known.
+    /// Creates an identity that has only a name.
     #[must_use]
     pub fn new(name: PeerName) -> Self {
         Self {
@@ -80,8 +81,8 @@ impl PeerIdentity {
         (Self::KEY.to_owned(), Some(serde_json::json!(self)))
     }
 
-    /// Returns an identity with a random name, because another live peer keeps this one for the
-    /// reason `why`; `None` if the name is too new to change. `now` is in Unix seconds.
+    /// Returns a new identity with a random name, after a name collision that `why` describes.
+    /// Returns `None` if the host was renamed too recently. `now` is in Unix seconds.
     pub(crate) fn successor(&self, why: &str, now: u64, rng: &mut impl Rng) -> Option<Self> {
         if self.renamed.is_some() && now.saturating_sub(self.since) < MIN_RENAME_INTERVAL {
             return None;
@@ -120,15 +121,18 @@ mod tests {
     fn an_identity_lasts_as_long_as_its_name() {
         let rng = &mut SmallRng::seed_from_u64(1);
         let [name, other] = [1, 2].map(|n| PeerName::from_u64(n).unwrap());
+
         let saved = PeerIdentity::for_name(None, name, 1000, rng);
         assert!(saved.since == 1000 && saved.short_id().is_some());
         assert_eq!(
             PeerIdentity::for_name(Some(saved.clone()), name, 2000, rng),
             saved
         );
-        // Saved by a release that stored only the name.
+
+        // An identity from a release that stored only the name gets its other fields filled in.
         let known = PeerIdentity::for_name(Some(PeerIdentity::new(name)), name, 2000, rng);
         assert!(known.since == 2000 && known.instance != 0);
+
         let chosen = PeerIdentity::for_name(Some(saved.clone()), other, 3000, rng);
         assert_eq!((chosen.name, chosen.since), (other, 3000));
         assert_ne!(chosen.instance, saved.instance);
@@ -138,16 +142,21 @@ mod tests {
     fn a_clone_takes_a_random_name_at_most_once_an_hour() {
         let rng = &mut SmallRng::seed_from_u64(1);
         let old = PeerIdentity::new(PeerName::from_u64(0x77).unwrap());
-        let [one, other] = [1, 2].map(|now| old.successor("host b had it", now, rng).unwrap());
-        assert!(one.name != old.name && one.name != other.name && one.instance != other.instance);
-        assert_eq!((one.since, one.name.to_bytes()[0] & 3), (1, 2));
+
+        let [first, other] = [1, 2].map(|now| old.successor("host b had it", now, rng).unwrap());
         assert!(
-            one.renamed
+            first.name != old.name && first.name != other.name && first.instance != other.instance
+        );
+        assert_eq!((first.since, first.name.to_bytes()[0] & 3), (1, 2));
+        assert!(
+            first
+                .renamed
                 .as_ref()
                 .unwrap()
                 .starts_with("renamed from 00:00:00:00:00:77: host b had it")
         );
-        assert_eq!(one.successor("again", 3600, rng), None);
-        assert!(one.successor("again", 3601, rng).is_some());
+
+        assert_eq!(first.successor("again", 3600, rng), None);
+        assert!(first.successor("again", 3601, rng).is_some());
     }
 }

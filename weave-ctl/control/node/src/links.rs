@@ -10,11 +10,11 @@ use weave_types::Now;
 
 use crate::send_quota::SendQuota;
 
-/// Number of messages being written to a connection at which further gossip stays in the mesh,
-/// which merges it.
+/// Maximum number of messages being written to one connection. Further gossip stays queued in the
+/// mesh, where it can still be merged.
 const WINDOW: usize = 3;
-/// Maximum number of messages to a peer that wait for the disk while others overtake them.
-const MAX_HELD: usize = 64;
+/// Maximum number of messages to one peer that are delayed until a save completes.
+const MAX_DELAYED: usize = 64;
 
 /// One connection.
 struct ControlLink {
@@ -27,7 +27,15 @@ struct ControlLink {
     /// Number of messages that are being written.
     unsent: usize,
     /// Number of messages that wait for the disk.
-    held: usize,
+    delayed: usize,
+}
+
+/// Addresses and key with which the overlays of a connection are started.
+pub(crate) struct OverlayParameters {
+    pub(crate) local: IpAddr,
+    pub(crate) remote: SocketAddr,
+    /// `None` if the overlays are not encrypted.
+    pub(crate) key: Option<SessionKey>,
 }
 
 /// All connections whose handshake has succeeded.
@@ -53,18 +61,20 @@ impl ControlLinks {
             key,
             is_proven: false,
             unsent: 0,
-            held: 0,
+            delayed: 0,
         };
         self.by_conn.insert(conn, link);
     }
 
-    /// Returns local address, remote address and key, for the overlays of a connection.
-    pub(crate) fn start(
-        &mut self,
-        conn: ConnId,
-    ) -> Option<(IpAddr, SocketAddr, Option<SessionKey>)> {
+    /// Returns what is needed to start the overlays of a connection. The key is handed out only
+    /// once.
+    pub(crate) fn start(&mut self, conn: ConnId) -> Option<OverlayParameters> {
         let link = self.by_conn.get_mut(&conn)?;
-        Some((link.local, link.remote, link.key.take()))
+        Some(OverlayParameters {
+            local: link.local,
+            remote: link.remote,
+            key: link.key.take(),
+        })
     }
 
     /// Forgets a connection. Returns whether it was known.
@@ -84,14 +94,14 @@ impl ControlLinks {
         self.writable.insert(conn);
     }
 
-    /// Returns the connections to ask the mesh about.
+    /// Returns the connections for which the mesh should be polled for messages to send.
     pub(crate) fn take_writable(&mut self) -> BTreeSet<ConnId> {
         self.writable.append(&mut self.quota.take_waiting());
         std::mem::take(&mut self.writable)
     }
 
-    /// Returns whether another message may be taken from the mesh, after `taken` that have not been
-    /// sent or held back yet. If not, the connection becomes writable again later.
+    /// Returns whether another message may be taken from the mesh, given that `taken` messages have
+    /// been taken but not yet sent or delayed. If not, the connection becomes writable again later.
     pub(crate) fn has_room(&mut self, conn: ConnId, taken: usize) -> bool {
         self.by_conn.get(&conn).is_some_and(|link| {
             link.unsent + taken < WINDOW && (link.is_proven || self.quota.has_room(conn))
@@ -99,34 +109,34 @@ impl ControlLinks {
     }
 
     /// Returns whether too many messages of a connection wait for the disk.
-    pub(crate) fn has_too_many_deferred(&self, conn: ConnId) -> bool {
+    pub(crate) fn has_too_many_delayed(&self, conn: ConnId) -> bool {
         self.by_conn
             .get(&conn)
-            .is_some_and(|link| link.held > MAX_HELD)
+            .is_some_and(|link| link.delayed > MAX_DELAYED)
     }
 
     /// Counts a message that has been taken from the mesh, and may have to wait for the disk.
-    pub(crate) fn count_deferred(&mut self, now: Now, conn: ConnId, size: usize) {
+    pub(crate) fn enqueue(&mut self, now: Now, conn: ConnId, size: usize) {
         if let Some(link) = self.by_conn.get_mut(&conn) {
-            link.held += 1;
+            link.delayed += 1;
             if !link.is_proven {
                 self.quota.add(now, conn, size);
             }
         }
     }
 
-    /// Counts a held message as being written. Returns `false` if the connection has ended.
+    /// Counts a queued message as being written. Returns `false` if the connection has ended.
     pub(crate) fn release(&mut self, conn: ConnId) -> bool {
         let Some(link) = self.by_conn.get_mut(&conn) else {
             return false;
         };
 
-        link.held = link.held.saturating_sub(1);
+        link.delayed = link.delayed.saturating_sub(1);
         link.unsent += 1;
         true
     }
 
-    /// Forgets a held message that will not be sent.
+    /// Forgets a queued message that will not be sent.
     pub(crate) fn discard(&mut self, now: Now, conn: ConnId) {
         if self.release(conn) {
             self.sent(now, conn);

@@ -1,6 +1,7 @@
-//! Gossip channel `weave-multicast` (wire.md 6.12): the groups to which each host listens, and from
-//! them the groups that each neighbour needs. Whatever is unknown or has no room counts as
-//! listening to everything.
+//! Gossip channel `weave-multicast` (wire.md 6.12). Each host publishes the multicast groups to
+//! which it listens, and `MulticastChannel` derives from these the groups that each neighbour
+//! needs. A host whose groups are unknown, or exceed the size limit, is treated as listening to all
+//! groups.
 //!
 //! # Design
 //!
@@ -18,9 +19,9 @@
 //!
 //! Each host gossips one record with all its groups (`weave-ctl/control/node/src/multicast.rs`). A
 //! neighbour needs the groups of all peers whose route leads through it. Floods keep their spanning
-//! trees; sleeve and the BPF programs (`weave-ebpf/src/multicast.rs`) only leave out copies.
-//! Whatever is unknown, or has no room, gets every group. The map counts only for 1.5 s after the
-//! daemon has last confirmed it. docs/reference/traffic.md lists the cases.
+//! trees; sleeve and the BPF programs (`weave-ebpf/src/multicast.rs`) only skip copies that nobody
+//! needs. The BPF programs use the filter map only for 1.5 s after the daemon has last confirmed
+//! it. docs/reference/traffic.md lists the cases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -42,8 +43,8 @@ pub const LIMITS: ChannelLimits = ChannelLimits {
     total: 65536,
     reserve: 0,
 };
-/// Bytes of a record that take no room, and those that take as much as a group. They limit the
-/// fields of later versions.
+/// A record's size is charged as one group per `BYTES_PER_GROUP` bytes beyond the first
+/// `FREE_BYTES`. This limits the size of fields that later versions may add.
 const FREE_BYTES: usize = 256;
 const BYTES_PER_GROUP: usize = 48;
 
@@ -57,8 +58,8 @@ pub type Filters = BTreeMap<PeerName, (Option<u16>, Groups)>;
 /// What one host listens to.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscriptions {
-    /// UID of the daemon. The record says nothing about a later one, which may be of another
-    /// version.
+    /// UID of the daemon process that published the record. The record is ignored after the host
+    /// restarts, because the new daemon may run a different version.
     uid: u64,
     /// `None` for all groups.
     groups: Option<Groups>,
@@ -125,8 +126,9 @@ impl MulticastChannel {
         self.is_stale = true;
     }
 
-    /// Returns the filters, if they have changed. They hold for all origins. With `is_end_to_end`,
-    /// each peer gets a copy of its own.
+    /// Returns the filters, if they have changed. They apply to floods from any origin. With
+    /// `is_end_to_end`, each peer gets its own copy of a packet, so there is one filter per peer
+    /// instead of one per neighbour.
     pub fn take_filters(&mut self, mesh: &Mesh, is_end_to_end: bool) -> Option<Filters> {
         self.is_stale |= std::mem::replace(&mut self.is_end_to_end, is_end_to_end) != is_end_to_end;
         self.is_stale |= !self.hosts.take_changed().is_empty();

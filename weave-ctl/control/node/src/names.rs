@@ -34,8 +34,8 @@ use crate::{ContainerLife, RequestError, Updates, is_docker_id};
 pub const PREFIX: &str = "name:";
 
 /// Returns the key of a name in the store: the prefix and `ADDRESS HOSTNAME CONTAINER`, with the
-/// address in hexadecimal. The container ID is that of [`EntryTags::mark`]; only it may contain
-/// spaces.
+/// address in hexadecimal. `container` includes the scope and tags ([`EntryTags::mark`]), and is
+/// the only part that may contain spaces.
 #[must_use]
 pub fn key(container: &str, addr: IpAddr, hostname: &str) -> String {
     let addr = match addr {
@@ -58,7 +58,7 @@ pub fn decode(key: &str) -> Option<(&str, IpAddr, &str)> {
     Some((parts.next()?, addr, hostname))
 }
 
-/// Returns the IPv6 address that an address implies in the range of its peer.
+/// Returns the IPv6 address that corresponds to the IPv4 address `addr` in a peer's IPv6 `range`.
 fn implied(range: Option<&Ipv6Range>, addr: Ipv4Addr) -> Option<Ipv6Addr> {
     let cidr = Cidr {
         addr: addr.into(),
@@ -83,7 +83,7 @@ pub struct ZoneUpdate {
     names: Vec<(String, Vec<ZoneAnswer>)>,
     /// Entries by address, for reverse lookups.
     addresses: Vec<(IpAddr, Option<DnsEntryId>)>,
-    /// What the zone lacks from now on, if that has changed.
+    /// Names that may still be missing from the zone; `None` if that has not changed.
     gaps: Option<ZoneGaps>,
     members: Option<Arc<Members>>,
 }
@@ -108,13 +108,24 @@ impl ZoneUpdate {
     }
 }
 
+/// Name to register for an address of this host.
+pub(crate) struct NewName<'a> {
+    /// ID of the container, or of another owner.
+    pub(crate) owner: &'a str,
+    pub(crate) scope: &'a NameScope,
+    pub(crate) tags: EntryTags,
+    pub(crate) addr: IpAddr,
+    pub(crate) name: &'a str,
+}
+
 /// Names of all hosts.
 pub(crate) struct NameTable {
     names: Names,
     own: PeerName,
     /// IPv6 range of this host's containers.
     ipv6: Option<Ipv6Range>,
-    /// Reachable peers, whose names answers prefer, and the names that are expected from them.
+    /// Which peers are reachable, so that answers can prefer their names, and which names are still
+    /// expected from them.
     pub(crate) remote: RemoteNames,
     /// IPv6 range of each peer, from which the answers in the zone were derived.
     ipv6_ranges: BTreeMap<PeerName, Ipv6Range>,
@@ -199,14 +210,22 @@ impl NameTable {
         self.names.take_changes();
     }
 
-    /// Registers a name. With `unless_removed`, one that the user has removed is skipped.
+    /// Registers a name. If `unless_removed` is set, does nothing for a name that the user has
+    /// removed.
     pub(crate) fn add(
         &mut self,
         out: &mut dyn ChannelContext,
-        (owner, scope, mut tags): (&str, &NameScope, EntryTags),
-        (addr, name): (IpAddr, &str),
+        new: NewName<'_>,
         unless_removed: bool,
     ) -> Result<(), RequestError> {
+        let NewName {
+            owner,
+            scope,
+            mut tags,
+            addr,
+            name,
+        } = new;
+
         tags.is_unready = self.unready.contains(owner);
         let marked = tags.mark(owner, scope);
         if unless_removed
@@ -228,7 +247,7 @@ impl NameTable {
         next.is_some_and(|key| NameScope::split(key).0 == unmarked)
     }
 
-    /// Returns the tags of a name at an address on `network`, which this container has.
+    /// Returns the tags for a name of `container` whose address is on `network`.
     pub(crate) fn tags(
         &self,
         name: &str,
@@ -283,8 +302,8 @@ impl NameTable {
             ContainerLife::Running { ids, first: false } => {
                 self.names.remove_stopped_containers(out, ids, is_docker_id)
             }
-            // Only names from an earlier run are checked against the first list. Others may be
-            // newer than the list.
+            // Check only names from an earlier run against the first list of containers. Other
+            // names may belong to containers that started after the list was made.
             ContainerLife::Running { first: true, .. } => {
                 let restored = std::mem::take(&mut self.restored);
                 for id in restored.iter().filter(|id| has_ended(life, id)) {
@@ -301,7 +320,8 @@ impl NameTable {
         self.unsaved.extend(obsolete.map(|key| (key, None)));
     }
 
-    /// Takes the AAAA records from names whose containers lack the implied IPv6 address.
+    /// Suppresses the AAAA records of names whose derived IPv6 address is not among the `present`
+    /// ones.
     pub(crate) fn set_container_ipv6(
         &mut self,
         out: &mut dyn ChannelContext,
@@ -452,6 +472,7 @@ mod tests {
                 assert_eq!(decode(&key), Some((container, addr, "db.weave.local.")));
             }
         }
+
         assert!(key("c", addrs[0], "db.").starts_with("name:7f000001 "));
         assert_eq!(decode("name:nonsense"), None);
     }

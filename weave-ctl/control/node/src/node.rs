@@ -1,4 +1,5 @@
-//! Composition of the parts: where each input goes, and the order in which changes leave the node.
+//! The `Node`, which combines all parts of the control plane. This module routes each input to its
+//! part, and defines the order in which the resulting changes leave the node.
 //!
 //! # States
 //! A node is *starting* until it knows the attached containers and has tried its first connections,
@@ -44,6 +45,7 @@ use weave_types::address::{Cidr, IpNetwork};
 use weave_types::allowed::AllowedAddresses;
 use weave_types::connection::ConnectionError;
 use weave_types::ipv6_range::Ipv6Range;
+use weave_types::name::PeerName;
 use weave_types::next_multiple;
 
 pub(crate) use self::members::CredentialsWaiter;
@@ -92,7 +94,7 @@ pub struct Config {
     /// Accepted passwords, if any.
     pub passwords: Option<Passwords>,
     pub host_key: HostKey,
-    /// New key, which a Kubernetes node takes unless it has saved one; `None` on other hosts.
+    /// Fresh key for a Kubernetes node to use if it has no saved key; `None` on other hosts.
     pub node_key: Option<SecretKey>,
     /// Address allocation; `None` if disabled.
     pub addresses: Option<AddressConfig>,
@@ -104,7 +106,7 @@ pub struct Config {
     pub paths: weave_paths::Config,
     /// Seed of all random numbers. None of them is a secret.
     pub seed: u64,
-    /// Source of the tokens of probes, and of tickets.
+    /// Source of unpredictable numbers, such as the tokens in path probes.
     pub secrets: weave_mesh::secrets::SecretSource,
 }
 
@@ -139,7 +141,7 @@ enum NodeStage {
 pub struct Node {
     config: Config,
     identity: PeerIdentity,
-    /// Claim to the name as announced last; `None` before the first
+    /// Claim to the peer name that was last announced; `None` before the first
     /// [`HandshakeConfig`](crate::HandshakeConfig).
     claim: Option<PeerNameClaim>,
     rng: SmallRng,
@@ -153,13 +155,16 @@ pub struct Node {
     nodes: Option<kubernetes::KubernetesNodes>,
     /// Content of the last [`NodeOutput::AllowedAddresses`].
     allowed: Option<Option<Arc<AllowedAddresses>>>,
-    /// Whether the ring, the roster or the named networks have changed since then.
+    /// Whether the ring, the roster or the named networks have changed since `allowed` was
+    /// computed.
     is_allowed_stale: bool,
     leases: leases::HostLeases,
-    /// `None` unless this host was restored from a backup, and has not caught up.
+    /// Set while this host has been restored from a backup and has not caught up with the cluster
+    /// yet.
     hold: Option<RestoreHold>,
     saving: SaveQueue,
-    /// Output that waits for changes of the allocator which are not being saved yet.
+    /// Answers and messages that are delayed because they depend on allocator changes whose save
+    /// has not started yet.
     deferred: DeferredOutput,
     /// Whether [`Save::Membership`] is in progress or has succeeded.
     is_member_saved: bool,
@@ -173,6 +178,168 @@ pub struct Node {
 
 fn is_due(time: Time, deadline: Option<Now>) -> bool {
     deadline.is_some_and(|at| at <= time.now)
+}
+
+/// Returns the address ranges of containers, in both families.
+fn container_ranges(config: &Config) -> Vec<IpNetwork> {
+    let mut ranges: Vec<IpNetwork> = config
+        .addresses
+        .iter()
+        .map(|addresses| addresses.range.into())
+        .collect();
+    ranges.extend(config.ipv6.map(|range| IpNetwork::V6(range.prefix())));
+    ranges
+}
+
+/// Creates the mesh, with the peers and addresses that an earlier run has saved.
+fn restore_mesh(
+    time: Time,
+    config: &Config,
+    saved: &SavedNodeState,
+    identity: &PeerIdentity,
+    uid: u64,
+    seed: u64,
+) -> Result<Mesh, InvalidValue> {
+    let settings = mesh::Config {
+        name: identity.name,
+        nickname: config.nickname.clone(),
+        uid,
+        short_id: identity.short_id().unwrap_or_default(),
+        port: config.paths.port,
+        conn_limit: config.conn_limit,
+        discovery: config.discovery,
+        seed,
+    };
+    let mut mesh = Mesh::new(settings, time.now);
+    mesh.start_version_at(time.unix_ms);
+    // A partial mesh needs sleeve. Without it, a host can exchange frames only with its neighbours,
+    // or through relays that can read them.
+    if config.paths.has_sleeve {
+        mesh.set_full_mesh_limit(config.full_mesh_limit);
+    }
+
+    mesh.restore_known_peers(
+        saved
+            .prefixed(KNOWN_PEERS_KEY)?
+            .remove("")
+            .unwrap_or_default(),
+    );
+    if config.paths.is_encrypted {
+        mesh.restore_udp_addresses(
+            saved
+                .prefixed(UDP_ADDRESSES_KEY)?
+                .remove("")
+                .unwrap_or_default(),
+        );
+    }
+
+    mesh.configure_addresses(AddressSettings {
+        advertised: config.advertised.clone(),
+        container_ranges: container_ranges(config),
+        is_authenticated: config.paths.is_encrypted,
+    });
+    Ok(mesh)
+}
+
+/// Returns the state of an unfinished restore from a backup, if there is one.
+fn unfinished_restore(
+    config: &Config,
+    saved: &SavedNodeState,
+) -> Result<Option<RestoreHold>, InvalidValue> {
+    let mut hold: Option<RestoreHold> = saved.prefixed(RestoreHold::KEY)?.remove("");
+
+    // The roster is saved separately from the other data, so it can be marked as restored although
+    // the record of the restore is gone.
+    if matches!(&config.host_key, HostKey::Saved(ours) if ours.is_restored) {
+        hold.get_or_insert_default();
+    }
+    Ok(hold)
+}
+
+/// Moves the saved IPAM state to this host's new peer name after a name collision, and starts
+/// saving the result.
+fn rename_saved_addresses(
+    identity: &PeerIdentity,
+    saved: &mut SavedNodeState,
+    saving: &mut SaveQueue,
+) {
+    let has_new_name = identity.renamed.is_some();
+    let earlier = saved
+        .addresses
+        .take_if(|earlier| has_new_name && earlier.peer != identity.name);
+
+    if let Some(earlier) = earlier {
+        let renamed = saved.addresses.insert(earlier.renamed(identity.name));
+        let changes = IpamChanges::all(renamed.clone());
+        saving.start(Save::LearntAddresses(changes), AfterSaveAction::Nothing);
+    }
+}
+
+/// Creates the allocator from its saved state; `None` if address allocation is disabled. With
+/// `is_restoring`, the allocator starts paused.
+fn restore_allocator(
+    config: &Config,
+    saved: &SavedNodeState,
+    identity: &PeerIdentity,
+    uid: u64,
+    is_restoring: bool,
+    rng: &mut SmallRng,
+) -> Option<HostAllocator> {
+    let addresses = config.addresses.as_ref()?;
+    let settings = allocator::Config {
+        name: identity.name,
+        nickname: config.nickname.clone(),
+        uid,
+        allocation_range: addresses.range,
+        default_subnet: addresses.default_subnet,
+        mode: match &addresses.init {
+            // Ignore the seed list on a member, which gets its first ring from an admin.
+            InitMode::Seed(_) if config.host_key.is_member() => InitMode::default(),
+            mode => mode.clone(),
+        },
+        seed: rng.random(),
+    };
+
+    let mut allocator = if is_restoring {
+        Allocator::on_hold(settings, saved.addresses.clone())
+    } else {
+        Allocator::new(settings, saved.addresses.clone())
+    };
+    if identity.had_ring {
+        allocator.set_had_ring();
+    }
+    Some(HostAllocator::new(allocator))
+}
+
+/// Creates the parts that have a gossip channel. Takes the host key out of `config`.
+fn restore_parts(
+    time: Time,
+    config: &mut Config,
+    saved: &SavedNodeState,
+    name: PeerName,
+    uid: u64,
+    addresses: Option<HostAllocator>,
+) -> Result<GossipParts, InvalidValue> {
+    let ranges = container_ranges(config);
+    let remote = RemoteNames::restore(time.now, saved.prefixed(remote::PREFIX)?, ranges);
+    let domain = config.domain.as_ref();
+    let nickname = config.nickname.clone();
+
+    Ok(GossipParts {
+        addresses,
+        networks: networks::restore(time, config, saved)?,
+        takeovers: Default::default(),
+        names: domain.map(|domain| NameTable::new(name, domain, config.ipv6, remote)),
+        policy: Policy::restore(time, name, uid, config.policy, saved)?,
+        multicast: MulticastChannel::new(name, uid),
+        unicast: UnicastChannel::new(unicast::MAX_MESSAGE, NoticeHandling::Dropped),
+        indirect: UnicastChannel::new(indirect::MAX_MESSAGE, NoticeHandling::Relayed),
+        restores: UnicastChannel::new(restore::MAX_MESSAGE, NoticeHandling::Dropped),
+        trust: HostTrust::new(
+            Applicant { name, nickname },
+            std::mem::take(&mut config.host_key),
+        ),
+    })
 }
 
 impl Node {
@@ -192,110 +359,13 @@ impl Node {
         let name = identity.name;
         let uid = rng.random_range(1..=u64::MAX);
 
-        let settings = mesh::Config {
-            name,
-            nickname: config.nickname.clone(),
-            uid,
-            short_id: identity.short_id().unwrap_or_default(),
-            port: config.paths.port,
-            conn_limit: config.conn_limit,
-            discovery: config.discovery,
-            seed: rng.random(),
-        };
-        let mut mesh = Mesh::new(settings, time.now);
-        mesh.start_version_at(time.unix_ms);
-        // Without sleeve, a host exchanges frames only with neighbours and through relays that read
-        // them.
-        if config.paths.has_sleeve {
-            mesh.set_full_mesh_limit(config.full_mesh_limit);
-        }
-
-        mesh.restore_known_peers(
-            saved
-                .prefixed(KNOWN_PEERS_KEY)?
-                .remove("")
-                .unwrap_or_default(),
-        );
-        if config.paths.is_encrypted {
-            mesh.restore_udp_addresses(
-                saved
-                    .prefixed(UDP_ADDRESSES_KEY)?
-                    .remove("")
-                    .unwrap_or_default(),
-            );
-        }
-
-        let mut hold: Option<RestoreHold> = saved.prefixed(RestoreHold::KEY)?.remove("");
-        // The roster is saved apart from the other data, so it can outlive the hold.
-        if matches!(&config.host_key, HostKey::Saved(ours) if ours.is_restored) {
-            hold.get_or_insert_default();
-        }
-
+        let mesh = restore_mesh(time, &config, &saved, &identity, uid, rng.random())?;
+        let hold = unfinished_restore(&config, &saved)?;
         let mut saving = SaveQueue::default();
-        let has_new_name = identity.renamed.is_some();
-        if let Some(earlier) = saved
-            .addresses
-            .take_if(|earlier| has_new_name && earlier.peer != name)
-        {
-            let renamed = saved.addresses.insert(earlier.renamed(name));
-            let changes = IpamChanges::all(renamed.clone());
-            saving.start(Save::LearntAddresses(changes), AfterSaveAction::Nothing);
-        }
-
-        let addresses = config.addresses.as_ref().map(|addresses| {
-            let settings = allocator::Config {
-                name,
-                nickname: config.nickname.clone(),
-                uid,
-                allocation_range: addresses.range,
-                default_subnet: addresses.default_subnet,
-                mode: match &addresses.init {
-                    // A member gets its first ring from an admin.
-                    InitMode::Seed(_) if config.host_key.is_member() => InitMode::default(),
-                    mode => mode.clone(),
-                },
-                seed: rng.random(),
-            };
-            let mut allocator = match hold {
-                Some(_) => Allocator::on_hold(settings, saved.addresses.clone()),
-                None => Allocator::new(settings, saved.addresses.clone()),
-            };
-            if identity.had_ring {
-                allocator.set_had_ring();
-            }
-            HostAllocator::new(allocator)
-        });
-
-        let domain = config.domain.as_ref();
-        let mut ranges: Vec<IpNetwork> = config
-            .addresses
-            .iter()
-            .map(|addresses| addresses.range.into())
-            .collect();
-        ranges.extend(config.ipv6.map(|range| IpNetwork::V6(range.prefix())));
-        mesh.configure_addresses(AddressSettings {
-            advertised: config.advertised.clone(),
-            container_ranges: ranges.clone(),
-            is_authenticated: config.paths.is_encrypted,
-        });
-
-        let remote = RemoteNames::restore(time.now, saved.prefixed(remote::PREFIX)?, ranges);
-        let nickname = config.nickname.clone();
-        let parts = GossipParts {
-            addresses,
-            networks: networks::restore(time, &config, &saved)?,
-            takeovers: Default::default(),
-            names: domain.map(|domain| NameTable::new(name, domain, config.ipv6, remote)),
-            policy: Policy::restore(time, (name, uid), config.policy, &saved)?,
-            multicast: MulticastChannel::new(name, uid),
-            unicast: UnicastChannel::new(unicast::MAX_MESSAGE, NoticeHandling::Dropped),
-            indirect: UnicastChannel::new(indirect::MAX_MESSAGE, NoticeHandling::Relayed),
-            restores: UnicastChannel::new(restore::MAX_MESSAGE, NoticeHandling::Dropped),
-            trust: HostTrust::new(
-                Applicant { name, nickname },
-                std::mem::take(&mut config.host_key),
-            ),
-        };
+        rename_saved_addresses(&identity, &mut saved, &mut saving);
+        let addresses =
+            restore_allocator(&config, &saved, &identity, uid, hold.is_some(), &mut rng);
+        let parts = restore_parts(time, &mut config, &saved, name, uid, addresses)?;
 
         let mut gossip = NodeGossip::new(mesh, parts);
         gossip.parts.trust.is_on_hold = hold.is_some();
@@ -304,25 +374,24 @@ impl Node {
 
         let targets = TargetChange::Connect(std::mem::take(&mut config.targets));
         let has_password = config.passwords.is_some();
+        let nodes = config
+            .node_key
+            .take()
+            .map(|spare| kubernetes::KubernetesNodes::restore(&saved, name, spare, has_password))
+            .transpose()?;
+        let find_attached = config
+            .addresses
+            .is_some()
+            .then_some(NodeOutput::FindAttached);
+
         let mut node = Self {
-            nodes: config
-                .node_key
-                .take()
-                .map(|spare| {
-                    kubernetes::KubernetesNodes::restore(&saved, name, spare, has_password)
-                })
-                .transpose()?,
+            nodes,
             stage: NodeStage::Starting {
                 connect_until: time.now + MAX_CONNECT_TIME,
                 knows_attached: config.addresses.is_none(),
                 delayed: Vec::new(),
             },
-            out: config
-                .addresses
-                .is_some()
-                .then_some(NodeOutput::FindAttached)
-                .into_iter()
-                .collect(),
+            out: find_attached.into_iter().collect(),
             paths: Paths::new(
                 time.now,
                 config.paths.clone(),
@@ -349,14 +418,20 @@ impl Node {
             save_peers_at: time.now,
         };
 
-        node.update_path_credentials();
-        node.exclude_deleted_nodes(time);
-        node.output_networks();
-        node.update_claim();
-        node.announce_own_ranges();
-        node.retarget(time, targets);
-        node.follow_roster(time);
+        node.announce_initial_state(time, targets);
         Ok(node)
+    }
+
+    /// Passes the restored state on to the parts and the outputs that depend on it, and starts
+    /// dialling `targets`.
+    fn announce_initial_state(&mut self, time: Time, targets: TargetChange) {
+        self.update_path_credentials();
+        self.exclude_deleted_nodes(time);
+        self.output_networks();
+        self.update_claim();
+        self.announce_own_ranges();
+        self.retarget(time, targets);
+        self.follow_roster(time);
     }
 
     /// Returns the mesh, for inspection.
@@ -428,7 +503,9 @@ impl Node {
             NodeInput::Saved(result) => self.on_saved(time, result),
             _ if matches!(self.stage, NodeStage::Stopped) => {}
             NodeInput::Connected(handshake) => self.on_connected(time, *handshake),
-            NodeInput::Applicant(conn, applicant) => self.on_applicant(time, conn, applicant),
+            NodeInput::Applicant(conn, (key, token, host)) => {
+                self.on_applicant(time, conn, key, token, host)
+            }
             NodeInput::Lease(until) => self.leases.lessee.inherit(until),
             NodeInput::Refused(records) => drop(self.gossip.parts.trust.add(&records)),
             NodeInput::Mesh(input) => {
@@ -486,15 +563,16 @@ impl Node {
             NodeInput::Stop { will_restart } => return self.stop(time, will_restart),
         }
 
-        // A revocation takes effect before the next message is read.
+        // Apply roster changes now, so that a revocation takes effect before the next message is
+        // read.
         self.follow_roster(time);
         self.gossip.follow_delegations(time);
         self.settle(time);
     }
 
-    /// Handles expired timers, and does the work that follows from all inputs since the last call:
-    /// forwarding tables first, then the DNS zone and network policy, then saves, and what may
-    /// leave before them.
+    /// Handles expired timers, and does the work that follows from all inputs since the last call.
+    /// It updates the forwarding tables first, then the DNS zone and network policy. Finally it
+    /// starts saves, and emits the answers and messages that need not wait for them.
     pub fn flush(&mut self, time: Time) {
         if !matches!(self.stage, NodeStage::Stopped) {
             self.serve_restores(time);
@@ -603,7 +681,7 @@ impl Node {
             return;
         }
 
-        // Aligned with the heartbeats, which wake the daemon anyway.
+        // Align the tick with the heartbeats, which wake the daemon anyway.
         self.next_tick = next_multiple(time.now, TICK);
         for conn in self.links.stuck(time.now) {
             let why = "the peer does not read, and other connections wait for the memory";

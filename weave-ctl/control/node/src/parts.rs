@@ -1,8 +1,8 @@
-//! The mesh with the parts that gossip over it. A part can send only while the mesh lends it its
-//! channel.
+//! The mesh, together with the parts of the node that gossip over it.
 //!
-//! `GossipParts` holds the state behind each gossip channel. `NodeGossip` pairs it with the mesh,
-//! has one helper for each part that runs a closure with that part's channel, and queues the mesh's
+//! `GossipParts` stores the state behind each gossip channel. A part can send only through a
+//! `ChannelContext`, which the mesh provides for the duration of one closure. `NodeGossip` pairs
+//! the parts with the mesh, has one helper per part that runs such a closure, and queues the mesh's
 //! outputs for the node.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -53,7 +53,8 @@ pub(crate) struct GossipParts {
 
 impl Channels for GossipParts {
     fn names(&self) -> Vec<&'static str> {
-        // A host without address allocation uses the takeover channel to say that it leaves.
+        // The takeover channel is always listed, because a host without address allocation still
+        // uses it to announce that it is leaving.
         let mut names = Vec::new();
         names.extend(self.addresses.is_some().then_some(allocator::CHANNEL));
         names.push(takeover_channel::CHANNEL);
@@ -141,7 +142,8 @@ impl NodeGossip {
         .any(|channel| has_local_state(body, own, channel))
     }
 
-    /// Lends a part its channel.
+    /// Runs `act` with the parts and a context that sends on `channel`, and queues the resulting
+    /// outputs of the mesh.
     pub(crate) fn with<R>(
         &mut self,
         time: Time,
@@ -155,7 +157,8 @@ impl NodeGossip {
         result
     }
 
-    /// Lends the allocator its channel. Returns `None` if address allocation is disabled.
+    /// Runs `act` with the allocator and a context for its channel. Returns `None` if address
+    /// allocation is disabled.
     pub(crate) fn addresses<R>(
         &mut self,
         time: Time,
@@ -197,7 +200,8 @@ impl NodeGossip {
         }
     }
 
-    /// Lends the names their channel. Returns `None` if WeaveDNS is disabled.
+    /// Runs `act` with the table of names and a context for its channel. Returns `None` if WeaveDNS
+    /// is disabled.
     pub(crate) fn names<R>(
         &mut self,
         time: Time,
@@ -214,7 +218,8 @@ impl NodeGossip {
         registry.map_or_else(Arc::default, |registry| Arc::clone(registry.table()))
     }
 
-    /// Lends named networks their channel, unless address allocation is disabled.
+    /// Runs `act` with the network registry and a context for its channel, unless address
+    /// allocation is disabled.
     pub(crate) fn with_networks(
         &mut self,
         time: Time,
@@ -227,7 +232,7 @@ impl NodeGossip {
         });
     }
 
-    /// Lends multicast its channel.
+    /// Runs `act` with the multicast state and a context for its channel.
     pub(crate) fn multicast(
         &mut self,
         time: Time,
@@ -238,7 +243,7 @@ impl NodeGossip {
         });
     }
 
-    /// Lends the host keys their channel.
+    /// Runs `act` with this host's key and roster, and a context for the roster's channel.
     pub(crate) fn trust<R>(
         &mut self,
         time: Time,
@@ -249,7 +254,8 @@ impl NodeGossip {
         })
     }
 
-    /// Returns the host keys, with what they may read of the other parts.
+    /// Returns this host's key and roster, with read-only access to the state that they need from
+    /// the other parts.
     pub(crate) fn trust_with_surroundings(
         &mut self,
         time: Time,
@@ -289,7 +295,8 @@ impl NodeGossip {
         });
     }
 
-    /// Returns network policy, with what it may read of the other parts.
+    /// Returns the network policy state, with read-only access to the state that it needs from the
+    /// other parts.
     pub(crate) fn policy(&mut self, time: Time) -> (&mut Policy, PolicyContext<'_>) {
         let context = PolicyContext {
             time,
@@ -337,12 +344,13 @@ impl NodeGossip {
         self.with(time, takeover_channel::CHANNEL, |_, out| match to {
             None if out.locked_keys().is_some() => {
                 for peer in out.membership().peers {
-                    // No route leads to this host itself.
+                    // Ignore errors. The list includes this host itself, to which there is no
+                    // route.
                     let _ = out.unicast(peer, message.encode());
                 }
             }
             None => out.broadcast(Arc::new(message.encode())),
-            // The peer that asked may have disconnected.
+            // Ignore errors, because the recipient may have disconnected.
             Some(to) => drop(out.unicast(to, message.encode())),
         });
     }
@@ -352,8 +360,8 @@ impl NodeGossip {
         if let TakeoverMessage::Left { peer } = message {
             self.mesh.mark_left(&peer.to_string());
             self.names(time, |names, out| names.channel().mark_departed(out, *peer));
-            // With host keys, labels are not withdrawn on another host's word while their own host
-            // is there.
+            // With host keys, keep the labels of the peer's containers. Another host's message is
+            // not enough to withdraw them, because the peer may still be there.
             if self.parts.trust.locked().is_none() {
                 self.parts.policy.forget_host(time, *peer);
             }

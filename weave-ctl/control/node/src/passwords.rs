@@ -8,7 +8,7 @@
 //! # Invariants
 //! - No change begins without a password, or while a neighbour runs Weave Net.
 //! - A change finishes only when it is complete, or by force, which disconnects the neighbours that
-//!   lack the new password.
+//!   don't have the new password.
 
 use std::collections::BTreeMap;
 
@@ -29,11 +29,11 @@ pub(crate) const REVOKED: &str = "its password is no longer accepted";
 
 /// Other end of an encrypted connection.
 struct KeyringPeer {
-    /// `NAME(NICKNAME)`.
+    /// Name of the peer for messages to the user, as `NAME(NICKNAME)`.
     label: String,
     is_weave_net: bool,
     proofs: PasswordProofs,
-    /// Whether it has been sent the proof of this host's key.
+    /// Whether the peer has been sent the proof of this host's key.
     knows_key: bool,
 }
 
@@ -198,8 +198,8 @@ impl Keyring {
         (change.begun || !change.is_complete()).then_some(change)
     }
 
-    /// Returns the sorted labels of the neighbours whose password compares with this host's as
-    /// `wanted`.
+    /// Returns the sorted names of the neighbours for which comparing their password with this
+    /// host's gives `wanted`.
     fn labels_with(&self, wanted: PasswordMatch) -> Vec<String> {
         let mut labels: Vec<String> = self
             .remotes
@@ -238,17 +238,21 @@ mod tests {
             )]
             .into(),
         };
+
         let proofs = || Some(PasswordProofs::new(&SessionKey::new([7; 32]), true, &old));
         let mut keyring = Keyring::new(Some(Passwords {
             current: old.clone(),
             previous: None,
         }));
+
         assert!(keyring.admit(ConnId(1), &features, proofs()));
         keyring.change(new).unwrap();
         assert!(keyring.admit(ConnId(2), &features, proofs()));
+
         assert!(keyring.finish(false).is_err());
         assert_eq!(keyring.finish(true).unwrap().1, [1, 2].map(ConnId));
         assert!(!keyring.admit(ConnId(3), &features, proofs()));
+
         assert!(Keyring::new(None).admit(ConnId(4), &features, None));
     }
 }

@@ -1,5 +1,7 @@
-//! Network policy: collects changes from all sources, has them enforced, and answers the requests
-//! that wait for that (control.md 6).
+//! Network policy on this host (control.md 6). `Policy` collects changes from all sources, such as
+//! policy documents, containers and Kubernetes objects, and counts each as a new *revision*. It
+//! asks the daemon to enforce the latest revision, and then answers the requests that wait for it.
+//! A *receipt* tells another host that its records are enforced.
 //!
 //! # States
 //! Policy is *waiting for its sources* at first, and the kernel keeps the rules that it has. After
@@ -75,20 +77,20 @@ const DOCUMENTS_LOST: &str = "the saved policies are lost, so the kernel keeps i
 const ONLY_KUBECTL: &str =
     "in Kubernetes only the API server's policies count: use 'kubectl apply'";
 
-/// Interval of the periodic tasks while anything waits for them, and otherwise.
+/// Interval of the periodic tasks: `TICK` while work is pending, and `IDLE_TICK` otherwise.
 const TICK: Duration = Duration::from_secs(1);
 const IDLE_TICK: Duration = Duration::from_secs(5);
 /// Interval at which old records are removed, and this host's are renewed if necessary.
 const SWEEP: Duration = Duration::from_secs(3600);
 /// Maximum wait at the start for a neighbour's documents. Weave Net peers send none.
 const DOCUMENTS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum further wait of the first rules for the labels of running containers, which the rules
-/// would block.
+/// Maximum additional time that the first rules wait for the labels of running containers. Without
+/// their labels, the rules would block those containers.
 const LABELS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay after a failure to enforce the policy.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// Receipts for an attempt that has ended.
+/// Receipts to send to other hosts now that an attempt to enforce their records has ended.
 struct DueReceipts {
     receipts: PolicyReceipts,
     is_enforced: bool,
@@ -97,7 +99,7 @@ struct DueReceipts {
 /// Origin of the rules that an earlier daemon has left in the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InheritedRules {
-    /// Only the labels of sandboxes.
+    /// The rules come only from the labels of sandbox containers.
     Labels,
     Documents,
 }
@@ -160,7 +162,7 @@ pub(crate) struct Policy {
     host_addresses: BTreeSet<IpAddr>,
     exemptions: BTreeMap<IpAddr, EgressExemption>,
     others: OtherInterfaces,
-    /// Existing and ended ports, by interface index.
+    /// Current and recently removed container ports, by interface index.
     recent: BTreeMap<u32, LocalPort>,
     /// Additional source addresses of containers, with the revision for which they were found;
     /// `None` at the start.
@@ -179,15 +181,15 @@ pub(crate) struct Policy {
     known_from: Option<Now>,
     waiters: Vec<EnforcementWaiter>,
     history: OwnerHistory,
-    /// Snapshot up to which the history knows the containers that have ended.
+    /// Last snapshot that was checked for stopped containers to add to `history`.
     earlier: Arc<World>,
     /// Changes that are not queued for the disk yet. While no policy exists they wait for the next
     /// tick, so that saving them does not slow down the attaching of containers.
     unsaved: Updates,
     /// Whether the kernel has rules whose documents are missing from the store.
     documents_lost: bool,
-    /// Whether this host has left the cluster. It then publishes no containers, also not to correct
-    /// their withdrawal.
+    /// Whether this host has left the cluster. It then publishes no containers, not even when other
+    /// hosts withdraw its records.
     has_left: bool,
     /// Ports whose containers this host could not publish, by interface index.
     unpublished: BTreeSet<u32>,
@@ -200,7 +202,8 @@ pub(crate) struct Policy {
 impl Policy {
     pub(crate) fn restore(
         time: Time,
-        (own, uid): (PeerName, u64),
+        own: PeerName,
+        uid: u64,
         config: Config,
         saved: &SavedNodeState,
     ) -> Result<Self, InvalidValue> {
@@ -211,8 +214,8 @@ impl Policy {
         let objects = saved.prefixed::<Value>(OBJECT_PREFIX)?;
 
         let mut unsaved = Updates::new();
-        // Kubernetes needs no such flag, because no rule is written before the API server has
-        // listed its objects.
+        // Documents never count as lost in Kubernetes, because no rule is written there before the
+        // API server has listed its objects.
         let documents_lost = config.inherited == Some(InheritedRules::Documents)
             && !config.is_kubernetes
             && (saved.values.contains_key(LOST_KEY)
@@ -284,8 +287,8 @@ impl Policy {
         self.revision += 1;
     }
 
-    /// Follows a change of the roster. Returns whether neighbours may have records that this host
-    /// lacks now.
+    /// Applies a change of the roster. Returns whether this host may now be missing records that
+    /// its neighbours have.
     pub(crate) fn set_credentials(&mut self, time: Time, credentials: Arc<Credentials>) -> bool {
         let is_incomplete = self.channel.records.set_credentials(credentials);
         if self.ports.is_scanned() {
@@ -315,8 +318,9 @@ impl Policy {
         self.members.unjoined = unjoined;
     }
 
-    /// Notes a change of the address ring, which decides what a quarantine denies, and whose labels
-    /// count on unjoined networks.
+    /// Starts a new revision if a change of the address ring affects the rules. The ring determines
+    /// which traffic a quarantine denies, and whose labels are trusted on networks that this host
+    /// has not joined.
     pub(crate) fn ring_changed(&mut self) {
         self.revision +=
             u64::from(!self.channel.claims.is_empty() || self.members.unjoined.is_some());
@@ -506,8 +510,8 @@ impl Policy {
             self.documents_found();
         }
 
-        // The free sources also depend on DNS names, whose changes start no revision, so they are
-        // recomputed with each tick too.
+        // The additional source addresses of containers also depend on DNS names, whose changes
+        // start no revision. So recompute them on each tick too.
         let are_sources_stale = self
             .sources
             .as_ref()
@@ -530,7 +534,8 @@ impl Policy {
             self.enforce(context, out);
         }
         if self.last.revision == self.revision {
-            // A question may come after the attempt that has covered its records.
+            // Send receipts here too, because another host may ask for one after its records have
+            // already been enforced.
             let receipts = self.channel.take_receipts();
             self.confirm(receipts);
         }
@@ -549,7 +554,7 @@ impl Policy {
         let free = self.ports.free_sources(|| self.given_elsewhere(context));
         let known = self.sources.take().map(|(_, known)| known);
         if known.as_ref() != Some(&free) {
-            // The filters of network policy check the source addresses too.
+            // Start a new revision, because the policy filters check source addresses too.
             self.revision += u64::from(known.is_some());
             out.push(NodeOutput::Policy(PolicyOutput::Sources(free.clone())));
         }
@@ -594,7 +599,8 @@ impl Policy {
         }
     }
 
-    /// Lets the known documents replace the rules in the kernel again.
+    /// Records that the policy documents are no longer lost, so that they may replace the rules in
+    /// the kernel again.
     fn documents_found(&mut self) {
         if std::mem::take(&mut self.documents_lost) {
             self.unsaved.insert(LOST_KEY.to_owned(), None);
@@ -606,8 +612,8 @@ impl Policy {
     /// there are any.
     fn collect_changes(&mut self, time: Time) {
         let ports = self.ports.take_changes();
-        // Other hosts may send records in this host's name: forged ones, or those of an earlier
-        // run.
+        // Publish again if other hosts have sent records in this host's name, either forged or from
+        // an earlier run.
         let is_contradicted = self.channel.take_contradicted();
         if !ports.is_empty() || is_contradicted {
             self.publish_containers(time);

@@ -52,12 +52,13 @@ pub enum ReportDetail {
     Metrics,
 }
 
-/// Report of a node, with the keys by which the daemon finds the rest.
+/// The node's report, plus the keys that the daemon needs to add data path statistics to it.
 #[derive(Debug, Clone)]
 pub struct NodeReport {
     pub report: Report,
     pub detail: ReportDetail,
-    /// Path of each entry of the report's connections, if it has one.
+    /// Data path keys for each connection in the report, in the same order. An entry is `None` if
+    /// the connection has no path.
     pub paths: Vec<Option<ReportedPath>>,
     /// Peers by short ID.
     pub short_ids: BTreeMap<u32, PeerName>,
@@ -67,7 +68,7 @@ pub struct NodeReport {
     pub owners: BTreeMap<IpAddr, String>,
 }
 
-/// Keys of a neighbour in the data path.
+/// Keys under which the data path stores a neighbour's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReportedPath {
     pub conn: ConnId,
@@ -75,17 +76,17 @@ pub struct ReportedPath {
     pub fast_path: Option<ShortId>,
 }
 
-/// Parts of the node besides those that gossip.
+/// The parts of the node that a report reads, apart from those in `NodeGossip`.
 pub(crate) struct ReportSources<'a> {
     pub(crate) time: Time,
-    /// Rest of the lease of an ephemeral host.
+    /// Time left on this host's lease, if it is an ephemeral host.
     pub(crate) lease_left: Duration,
     pub(crate) restore: Option<RestoreProgress>,
     pub(crate) config: &'a Config,
     pub(crate) identity: &'a PeerIdentity,
     pub(crate) paths: &'a Paths,
     pub(crate) keyring: &'a Keyring,
-    /// `None` without host keys.
+    /// Decides which names and addresses each host may publish. `None` without host keys.
     pub(crate) authority: Option<NameAuthority>,
     /// Reason why nothing can be saved.
     pub(crate) unsaved: Option<&'a str>,
@@ -116,7 +117,6 @@ impl ReportSources<'_> {
         });
 
         let mesh = &gossip.mesh;
-        let mtu = self.paths.mtu();
         let statuses = mesh.connections_status(self.time.now);
         let indirect_peers = self.indirect_peers(mesh, &statuses);
         let statuses = statuses.into_iter().filter(|status| !status.is_over_udp);
@@ -124,11 +124,6 @@ impl ReportSources<'_> {
             .map(|status| self.connection(gossip, status))
             .unzip();
 
-        let waits_for_ring = gossip
-            .allocator()
-            .is_some_and(|allocator| !allocator.has_ring());
-        let is_data_lost =
-            self.identity.had_ring && self.identity.renamed.is_none() && waits_for_ring;
         let is_locked = ours.as_ref().is_some_and(|ours| ours.is_locked());
 
         let report = Report {
@@ -152,25 +147,8 @@ impl ReportSources<'_> {
             policy: gossip.parts.policy.report(),
             networks: networks(gossip),
             gossip: Some(traffic(gossip)),
-            fast_datapath: Some(FastDatapath {
-                is_disabled: self.config.paths.no_fastdp == Some(Fallback::Disabled),
-                mtu: weave_api_types::OverlayMtu {
-                    bytes: mtu.bytes(),
-                    reason: mtu.reason().to_owned(),
-                },
-                ..FastDatapath::default()
-            }),
-            process: Some(ProcessStatus {
-                unsaved: self.unsaved.map(str::to_owned),
-                connection_limit: self.config.conn_limit as u64,
-                is_data_lost,
-                restore: self.restore.clone(),
-                problems: is_data_lost
-                    .then(|| weave_api_types::waiting::DATA_LOST.to_owned())
-                    .into_iter()
-                    .collect(),
-                ..ProcessStatus::default()
-            }),
+            fast_datapath: Some(self.fast_datapath()),
+            process: Some(self.process_status(gossip)),
             ..Report::default()
         };
 
@@ -190,6 +168,40 @@ impl ReportSources<'_> {
             owners: owners.collect(),
             paths,
             short_ids: short_ids.collect(),
+        }
+    }
+
+    /// Returns the fast path's settings. The daemon adds its state in the kernel.
+    fn fast_datapath(&self) -> FastDatapath {
+        let mtu = self.paths.mtu();
+        FastDatapath {
+            is_disabled: self.config.paths.no_fastdp == Some(Fallback::Disabled),
+            mtu: weave_api_types::OverlayMtu {
+                bytes: mtu.bytes(),
+                reason: mtu.reason().to_owned(),
+            },
+            ..FastDatapath::default()
+        }
+    }
+
+    /// Returns what the node knows about the daemon process, mainly the health of its saved state.
+    fn process_status(&self, gossip: &NodeGossip) -> ProcessStatus {
+        let waits_for_ring = gossip
+            .allocator()
+            .is_some_and(|allocator| !allocator.has_ring());
+        let is_data_lost =
+            self.identity.had_ring && self.identity.renamed.is_none() && waits_for_ring;
+
+        ProcessStatus {
+            unsaved: self.unsaved.map(str::to_owned),
+            connection_limit: self.config.conn_limit as u64,
+            is_data_lost,
+            restore: self.restore.clone(),
+            problems: is_data_lost
+                .then(|| weave_api_types::waiting::DATA_LOST.to_owned())
+                .into_iter()
+                .collect(),
+            ..ProcessStatus::default()
         }
     }
 
@@ -260,13 +272,13 @@ impl ReportSources<'_> {
         }
     }
 
-    fn connection(
+    /// Describes a connection or connection attempt, without the details of its overlay.
+    fn connection_summary(
         &self,
         gossip: &NodeGossip,
-        status: ConnectionStatus,
-    ) -> (Connection, Option<ReportedPath>) {
-        let peer = status.remote.as_ref().map(|(name, _)| *name);
-        let path = peer.and_then(|peer| self.paths.status(self.time.now, peer));
+        status: &ConnectionStatus,
+        path: Option<&PathStatus>,
+    ) -> Connection {
         let wait = match status.retry {
             Some(NextRetry::In(wait)) => Some(wait),
             _ => None,
@@ -279,8 +291,7 @@ impl ReportSources<'_> {
 
         let info = match (status.state, &status.remote) {
             (State::Established | State::Pending, Some((name, nickname))) => {
-                let (sealed, overlay) =
-                    path.as_ref().map_or((None, "none"), |p| (p.sealed, p.name));
+                let (sealed, overlay) = path.map_or((None, "none"), |p| (p.sealed, p.name));
                 Connection::peer_info(sealed, overlay, &format!("{name}({nickname})"))
             }
             (State::Failed, _) => Connection::failed_info(
@@ -291,14 +302,14 @@ impl ReportSources<'_> {
             _ => String::new(),
         };
 
-        let mut connection = Connection {
+        Connection {
             address: status.address.to_string(),
             outbound: status.outbound,
             state: status.state,
             info,
             attrs: None,
             remote: None,
-            attempt: status.error.map(|error| ConnectionAttempt {
+            attempt: status.error.as_ref().map(|error| ConnectionAttempt {
                 error: error.to_string(),
                 code: error.kind,
                 peer: gossip
@@ -307,15 +318,26 @@ impl ReportSources<'_> {
                     .map(|peer| peer.to_string()),
                 retry_seconds: wait.map(|wait| wait.as_secs()),
             }),
-        };
+        }
+    }
+
+    /// Describes a connection in full. Also returns its keys in the data path, if it has a path.
+    fn connection(
+        &self,
+        gossip: &NodeGossip,
+        status: ConnectionStatus,
+    ) -> (Connection, Option<ReportedPath>) {
+        let peer = status.remote.as_ref().map(|(name, _)| *name);
+        let path = peer.and_then(|peer| self.paths.status(self.time.now, peer));
+        let mut connection = self.connection_summary(gossip, &status, path.as_ref());
 
         let (Some(conn), Some((name, nickname)), Some(path)) = (status.conn, status.remote, path)
         else {
             return (connection, None);
         };
 
-        // Weave Net closes a connection after an address allocation conflict, so users look for the
-        // conflict here.
+        // Show address allocation conflicts on the connection. Weave Net closes the connection
+        // after such a conflict, so this is where users look for it.
         let conflict = gossip
             .allocator()
             .and_then(|allocator| allocator.conflicts().find(|conflict| conflict.peer == name));
@@ -413,8 +435,9 @@ impl ReportSources<'_> {
         }
 
         let containers = gossip.parts.policy.container_names();
-        // This host doesn't answer with names on networks that it has not joined, but `compose
-        // setup` must see where services run before it joins their networks.
+        // Include the names on networks that this host has not joined, although its DNS server
+        // doesn't serve them. `compose setup` must see where services run before it joins their
+        // networks.
         let networks = gossip.networks();
 
         for (id, state) in names.names_including(|id| self.is_on_unjoined_network(&networks, id)) {
@@ -436,8 +459,8 @@ impl ReportSources<'_> {
         Some(dns)
     }
 
-    /// Returns whether an entry is on a network that its origin uses and this host has not joined,
-    /// and is within the origin's scope.
+    /// Returns whether a DNS entry is on a network that its publisher uses but this host has not
+    /// joined. Entries for projects that the publisher may not run are excluded.
     fn is_on_unjoined_network(&self, networks: &Networks, id: &DnsEntryId) -> bool {
         let entry = id
             .tags()
@@ -473,8 +496,8 @@ fn peer_connection(mesh: &Mesh, link: &ConnectionSummary) -> weave_api_types::Pe
     }
 }
 
-/// Leaves one entry for a name whose tags have changed, as they do while its container stops. The
-/// report doesn't show tags.
+/// Removes tombstones that would look like duplicates of another entry. A name gets a new entry
+/// when its tags change, such as while its container stops, but the report doesn't show tags.
 fn drop_redundant_tombstones(entries: &mut Vec<weave_api_types::DnsEntry>) {
     let mut shown: BTreeSet<_> = entries
         .iter()

@@ -25,12 +25,14 @@ use weave_types::owner::OwnerId;
 use crate::policy::{PolicyRequest, PolicyView};
 use crate::{NodeReport, ReportDetail, TrustRequest};
 
-/// Request to a node. The answer is [`Reply::Done`] unless another is named, and follows once its
-/// changes are saved.
+/// Request to a node. The reply is [`Reply::Done`] unless a variant names another one. It is sent
+/// once the request's changes are saved.
 pub enum NodeRequest {
-    /// Allocates an address, in the default subnet for `None`: [`Reply::Address`]. The addresses of
-    /// a container are released when it ends. With `early` the answer does not wait for the disk;
-    /// [`NodeRequest::Confirm`] does.
+    /// Allocates an address and replies with [`Reply::Address`]. A `subnet` of `None` means the
+    /// default subnet. A container's addresses are released when it exits.
+    ///
+    /// If `early` is set, the reply does not wait for the disk. Use [`NodeRequest::Confirm`] to
+    /// wait for that later.
     Allocate {
         owner: OwnerId,
         subnet: Option<Cidr>,
@@ -49,17 +51,18 @@ pub enum NodeRequest {
         cidr: Cidr,
         options: ClaimOptions,
     },
-    /// Returns the addresses of an owner, in the default subnet for `None`: [`Reply::Addresses`].
+    /// Replies with the owner's [`Reply::Addresses`] in `subnet`, or in the default subnet if that
+    /// is `None`.
     Lookup {
         owner: OwnerId,
         subnet: Option<Cidr>,
     },
-    /// Returns the addresses of an owner in all subnets, also unsaved ones; none without address
-    /// allocation: [`Reply::Addresses`].
+    /// Replies with the owner's [`Reply::Addresses`] in all subnets, including those not saved yet.
+    /// The list is empty if address allocation is disabled.
     AddressesOf(OwnerId),
     /// Returns all owners: [`Reply::Owners`].
     Owners,
-    /// Releases one address of an owner, or all, with the names at them.
+    /// Releases one address of an owner, or all if `addr` is `None`, and removes their DNS names.
     Release {
         owner: OwnerId,
         addr: Option<Address>,
@@ -69,11 +72,11 @@ pub enum NodeRequest {
         owner: OwnerId,
         addr: Option<Address>,
     },
-    /// Takes an address for no owner, if it is free in this host's space and its subnet has plenty:
-    /// [`Reply::Flag`].
+    /// Reserves an address without an owner, if it is free in this host's space and its subnet has
+    /// plenty of addresses. [`Reply::Flag`] says whether it was reserved.
     TakeFree(Cidr),
-    /// Keeps an address from other containers for a time after its release, unless no other one is
-    /// free.
+    /// Avoids giving an address to other containers for the given time after its release, unless no
+    /// other address is free.
     Spare(Address, Duration),
     /// Waits until the address ring exists.
     Prime,
@@ -81,10 +84,11 @@ pub enum NodeRequest {
     Adopt(Option<String>),
     /// Gives all address space to another peer.
     Depart,
-    /// Gives up the lease of an ephemeral host, which must have stopped using its addresses. Its
-    /// lease server then removes it.
+    /// Gives up the lease of an ephemeral host, so that its lease server removes it. The host must
+    /// already have stopped using its addresses.
     Leave,
-    /// Ends the hold on a restored host. `force`: although hosts have not answered.
+    /// Lets a host that was restored from a backup resume normal operation. With `force`, it does
+    /// so even if some hosts have not answered.
     ConfirmRestore {
         force: bool,
     },
@@ -93,8 +97,9 @@ pub enum NodeRequest {
         peer: String,
         force: bool,
     },
-    /// Request about a named network: [`Reply::Network`] for a hold. The answer does not wait for
-    /// the disk; [`NodeRequest::Flush`] does.
+    /// Request about a named network. A request that reserves a network is answered with
+    /// [`Reply::Network`]. The reply does not wait for the disk; use [`NodeRequest::Flush`] for
+    /// that.
     Network(weave_networks::NetworkRequest),
     /// Adds peers to dial.
     Connect(PeersToDial),
@@ -102,8 +107,8 @@ pub enum NodeRequest {
     Forget(Vec<String>),
     /// Starts a change of the password: [`Reply::PasswordProgress`].
     ChangePassword(Password),
-    /// Stops accepting the previous password: [`Reply::PasswordFinished`]. `force`: also if
-    /// neighbours still use it.
+    /// Stops accepting the previous password, and replies with [`Reply::PasswordFinished`]. With
+    /// `force`, it does so even if neighbours still use that password.
     FinishPassword {
         force: bool,
     },
@@ -117,7 +122,7 @@ pub enum NodeRequest {
     /// Registers a DNS name. With `unless_removed`, a name that the user has removed is skipped.
     AddName {
         owner: OwnerId,
-        /// `None` for that of the container at the address.
+        /// Scope of the name. `None` uses the scope of the container that has `addr`.
         scope: Option<NameScope>,
         addr: IpAddr,
         name: String,
@@ -144,8 +149,8 @@ pub enum NodeRequest {
 }
 
 impl NodeRequest {
-    /// Returns whether the answer depends on the peers and the attached containers, which a
-    /// starting node lacks.
+    /// Returns whether the request must wait until startup is complete, because its answer depends
+    /// on peers or attached containers that a starting node does not know yet.
     pub(crate) fn waits_for_start(&self) -> bool {
         match self {
             Self::Policy(request) => request.waits_for_start(),

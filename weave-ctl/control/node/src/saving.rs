@@ -1,5 +1,8 @@
-//! Order of saving. Nothing that depends on a change of the allocator leaves the node before that
-//! change is on disk; everything else neither waits for the disk nor needs it.
+//! Orders writes to disk, and the replies that depend on them.
+//!
+//! `SaveQueue` tracks each `Save` in progress and the action to take when it ends. Output that
+//! depends on an allocator change is delayed until that change is on disk. All other output is sent
+//! without waiting for the disk.
 //!
 //! # States
 //! The disk is *working* or *failing*. While it fails, the failed writes are retried at intervals,
@@ -7,8 +10,8 @@
 //!
 //! # Invariants
 //! - Saves end in the order in which they started.
-//! - At most one save holds back output; further changes of the allocator wait and are saved
-//!   together.
+//! - At most one save delays output at a time. Further allocator changes wait for it, and are
+//!   then saved together.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -42,21 +45,22 @@ pub type Updates = BTreeMap<String, Option<Value>>;
 /// One atomic write.
 #[derive(Debug, Clone)]
 pub enum Save {
-    /// Changes of the allocator on which clients and other peers will rely. After a failure none of
-    /// them is saved.
+    /// Allocator changes that clients and other peers will rely on. If the write fails, all of them
+    /// are discarded.
     Addresses(IpamChanges),
     /// Changes of the allocator that came from other peers while the disk failed. They are saved
     /// when it works again.
     LearntAddresses(IpamChanges),
     /// Names, policies and other values. After a failure they are saved when the disk works again.
     Updates(Updates),
-    /// Peers to dial, as the user wrote them. After a failure the earlier ones stay.
+    /// Peers to dial, as the user wrote them. If the write fails, the previous list is kept.
     Targets(Vec<String>),
     Passwords(Passwords),
     Credentials(Arc<Credentials>),
-    /// Evidence, outside the store, that the host with this name has an address ring.
+    /// Marker, kept outside the store, which records that the host with this name has had an
+    /// address ring. It reveals when the store has been lost.
     Membership(PeerName),
-    /// Repetition of the writes that have failed so far.
+    /// Retries the writes that have failed so far.
     Retry,
 }
 
@@ -122,21 +126,29 @@ pub(crate) enum TargetChange {
 
 /// Action at the end of a save.
 pub(crate) enum AfterSaveAction {
-    /// Releases the output, or rolls the allocator back.
+    /// Sends the delayed output if the save succeeded, and rolls the allocator back otherwise.
     Release(DeferredOutput),
     /// Answers requests that have waited for updates.
     Updated(Vec<RequestId>),
     /// Answers requests that have waited for another attempt.
     Retried(Vec<RequestId>),
-    /// Makes a change, and answers its request.
+    /// Changes the peers to dial, and answers the request for that change.
     Retarget(RequestId, TargetChange),
     /// Answers a request about the password.
     Tell(RequestId, Reply),
-    /// Answers those who wait for a change of the credentials.
+    /// Notifies everything that waits for the changed credentials to be saved.
     Credentials(Vec<CredentialsWaiter>),
     /// Notes whether [`Save::Membership`] has to be repeated.
     Member,
     Nothing,
+}
+
+/// The content of the next `Save::Updates`.
+#[derive(Default)]
+struct PendingUpdates {
+    values: Updates,
+    /// Requests to answer once the values are saved.
+    waiting: Vec<RequestId>,
 }
 
 /// Saves in progress, and the state of the disk.
@@ -147,14 +159,15 @@ pub(crate) struct SaveQueue {
     /// Action at the end of each save in progress, oldest first.
     started: VecDeque<AfterSaveAction>,
     /// Updates for the next [`Save::Updates`], and the requests that wait for it.
-    updates: (Updates, Vec<RequestId>),
-    /// Changes of targets that wait for an earlier one, from whose result they start.
+    updates: PendingUpdates,
+    /// Queued changes to the peers to dial. They are saved one at a time, because each builds on
+    /// the result of the previous one.
     retargets: VecDeque<(RequestId, TargetChange)>,
     /// Reason why nothing can be saved, and the time of the next attempt.
     failure: Option<(String, Now)>,
     /// Time of the last log line about a failure.
     logged_at: Option<Now>,
-    /// Whether that line was about the current failure.
+    /// Whether the current failure has been logged, in which case the recovery is logged too.
     is_failure_logged: bool,
 }
 
@@ -169,8 +182,8 @@ impl SaveQueue {
         self.started.pop_front().unwrap_or(AfterSaveAction::Nothing)
     }
 
-    /// Returns whether changes of the allocator are being saved. Further ones wait, and are saved
-    /// together.
+    /// Returns whether allocator changes are being saved. If so, further changes wait, and are
+    /// later saved together.
     pub(crate) fn defers_output(&self) -> bool {
         self.started
             .iter()
@@ -189,12 +202,12 @@ impl SaveQueue {
 
     /// Queues values for the next [`Save::Updates`].
     pub(crate) fn update(&mut self, updates: impl IntoIterator<Item = (String, Option<Value>)>) {
-        self.updates.0.extend(updates);
+        self.updates.values.extend(updates);
     }
 
     /// Answers a request when all updates so far are saved.
     pub(crate) fn answer_when_updated(&mut self, request: RequestId) {
-        self.updates.1.push(request);
+        self.updates.waiting.push(request);
     }
 
     pub(crate) fn retarget(&mut self, request: RequestId, change: TargetChange) {
@@ -260,14 +273,14 @@ impl SaveQueue {
             self.retry(None);
         }
 
-        let has_updates = !self.updates.0.is_empty() || !self.updates.1.is_empty();
+        let has_updates = !self.updates.values.is_empty() || !self.updates.waiting.is_empty();
         let is_updating = self
             .started
             .iter()
             .any(|then| matches!(then, AfterSaveAction::Updated(_)));
         if has_updates && !is_updating {
-            let (updates, waiting) = std::mem::take(&mut self.updates);
-            self.start(Save::Updates(updates), AfterSaveAction::Updated(waiting));
+            let PendingUpdates { values, waiting } = std::mem::take(&mut self.updates);
+            self.start(Save::Updates(values), AfterSaveAction::Updated(waiting));
         }
 
         let is_retargeting = self

@@ -1,7 +1,9 @@
-//! Memory quota for outgoing gossip to unproven peers: those to which no overlay carries frames
-//! yet. Each new connection receives the whole topology, so a large number of connections that do
-//! not read could exhaust memory. When the quota is used up, further messages wait, and connections
-//! that have stopped reading are closed.
+//! Memory quota for outgoing gossip to unproven peers, meaning peers without a working overlay path
+//! yet.
+//!
+//! Each new connection is sent the whole topology, so many connections that never read could
+//! exhaust memory. Once the quota is used up, further messages wait, and connections that have
+//! stopped reading are closed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -97,22 +99,25 @@ mod tests {
     fn connections_that_do_not_read_are_closed_when_others_wait() {
         let mut quota = SendQuota::default();
         let size = 10 << 20;
-        let begun = (0..200).map(ConnId).filter(|conn| {
-            let room = quota.has_room(*conn);
-            if room {
-                quota.add(Now::ZERO, *conn, size);
+        let mut begun = 0;
+        for conn in (0..200).map(ConnId) {
+            if quota.has_room(conn) {
+                quota.add(Now::ZERO, conn, size);
+                begun += 1;
             }
-            room
-        });
-        assert_eq!(begun.count(), 7);
+        }
+        assert_eq!(begun, 7);
         assert!(quota.stuck(Duration::from_secs(9)).is_empty());
+
         quota.sent(Duration::from_secs(9), ConnId(3));
         let stuck = quota.stuck(SEND_TIMEOUT);
         assert_eq!(stuck, [0, 1, 2, 4, 5, 6].map(ConnId));
+
         for conn in stuck {
             quota.remove(conn);
         }
         assert_eq!((quota.bytes, quota.take_waiting().len()), (0, 193));
+
         quota.add(Now::ZERO, ConnId(7), size);
         assert!(quota.stuck(SEND_TIMEOUT).is_empty(), "no connection waits");
     }

@@ -1,9 +1,12 @@
 //! Host keys: this host's credentials, the gossip channel `weave-roster`, and the keys that
 //! neighbours have proved (wire.md 13).
 //!
+//! The roster is the signed list of the cluster's members and their keys. `HostTrust` stores and
+//! gossips it, and uses it to decide which peers may stay connected.
+//!
 //! # States
-//! A host has *no roster*, an *unlocked* one while its cluster moves to host keys, or a *locked*
-//! one, with which only keys count.
+//! A host has *no roster*, an *unlocked* roster while its cluster migrates from the password to
+//! host keys, or a *locked* roster. Once the roster is locked, the password is no longer accepted.
 //!
 //! # Invariants
 //! - A host asks for admission only after its key is on disk.
@@ -36,25 +39,26 @@ use weave_types::name::PeerName;
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "weave-roster";
-/// Size from which no further record is added to a message, in bytes. It is more than a roster has
-/// room for.
+/// A message takes no further records once it has reached this size, in bytes. The largest possible
+/// roster is smaller than this.
 const MAX_MESSAGE: usize = 9 << 20;
-/// Maximum number of messages about leases that wait for the end of a turn.
+/// Maximum number of received lease messages to queue until the node next processes them.
 const MAX_LEASE_MESSAGES: usize = 4096;
 
 /// Key with which a host starts.
 #[derive(Debug, Clone, Default)]
 pub enum HostKey {
-    /// The host has none and takes none: it has no password, is a Kubernetes node, or was told so.
+    /// The host has no key and will not adopt one, because it has no password, is a Kubernetes
+    /// node, or has host keys disabled.
     #[default]
     None,
-    /// New key, which the host takes if its cluster moves from the password to keys.
+    /// A new key, which the host adopts if its cluster migrates from the password to host keys.
     Spare(SecretKey),
     Saved(Arc<Credentials>),
 }
 
 impl HostKey {
-    /// Returns whether the host is in a locked cluster, and no admin.
+    /// Returns whether the host is an ordinary member (not an admin) of a locked cluster.
     pub(crate) fn is_member(&self) -> bool {
         matches!(self, Self::Saved(ours) if ours.is_locked() && !ours.roster.is_admin(ours.key.public()))
     }
@@ -78,21 +82,22 @@ pub(crate) struct HostTrust {
     checksum: OnceLock<Checksum>,
     /// Keys for [`RecordSet::unannounced`].
     unannounced: Keys,
-    /// Records that this host has signed or was shown, and has not broadcast yet.
+    /// Records that this host has signed or learnt outside gossip, and has not broadcast yet.
     unsent: Keys,
     /// Whether the roster has changed since [`Self::take_changed`].
     is_changed: bool,
     /// Whether the credentials have changed since their last save began.
     pub(crate) is_unsaved: bool,
-    /// Whether the disk has the credentials as they are.
+    /// Whether the current credentials have been saved.
     pub(crate) is_on_disk: bool,
     /// Whether this host's key is on the disk. It asks for no admission before that.
     pub(crate) is_key_saved: bool,
     /// Whether an older process with this host's key is running.
     pub(crate) is_clone: bool,
-    /// Whether the roster comes from a backup, and may lack revocations.
+    /// Whether the roster was restored from a backup, so that recent revocations may be missing
+    /// from it.
     pub(crate) is_on_hold: bool,
-    /// Peers that ask to be enrolled with another key than the one to which their name is bound.
+    /// Peers that have asked to enrol with a different key from the one bound to their name.
     mismatched: BTreeSet<PeerName>,
     /// Received messages about leases, with their signers.
     lease_messages: Vec<(PublicKey, lease::LeaseMessage)>,
@@ -140,7 +145,7 @@ impl HostTrust {
         Some(&self.credentials()?.roster)
     }
 
-    /// Returns the credentials for a change, which is then saved.
+    /// Returns the credentials for modification, and marks them as needing to be saved.
     fn change(&mut self) -> Option<&mut Credentials> {
         let HostKey::Saved(credentials) = &mut self.key else {
             return None;
@@ -151,7 +156,7 @@ impl HostTrust {
         Some(Arc::make_mut(credentials))
     }
 
-    /// Returns the roster, if only keys count.
+    /// Returns the roster if the cluster is locked, meaning that only host keys authenticate peers.
     pub(crate) fn locked(&self) -> Option<&Roster> {
         let credentials = self
             .credentials()
@@ -159,20 +164,20 @@ impl HostTrust {
         credentials.map(|credentials| &credentials.roster)
     }
 
-    /// Returns the members, also before the lock.
+    /// Returns the members, whether or not the cluster is locked.
     pub(crate) fn members(&self) -> Option<&Arc<Members>> {
         self.members.as_ref()
     }
 
-    /// Returns the members, if only keys count.
+    /// Returns the members if the cluster is locked.
     pub(crate) fn locked_members(&self) -> Option<&Arc<Members>> {
         self.members.as_ref().filter(|members| members.is_locked())
     }
 
-    /// Takes a later roster. Returns the keys of the new records.
+    /// Replaces the roster with a newer one. Returns the keys of the added records.
     fn replace(&mut self, roster: Roster) -> Keys {
-        // An expired host keeps its admission, which it presents to join again. Its lease has ended
-        // anyway.
+        // An ephemeral host ignores a roster that no longer lists it, because it needs its
+        // admission record to join again. This is safe, as its lease has ended anyway.
         let is_listed = self
             .credentials()
             .is_some_and(|ours| roster.hosts().contains_key(&ours.key.public()));
@@ -207,8 +212,8 @@ impl HostTrust {
         !new.is_empty()
     }
 
-    /// Signs a statement with this host's key, and adds it. Returns whether the roster has taken
-    /// it.
+    /// Signs a statement with this host's key, and adds it to the roster. Returns whether the
+    /// roster accepted it.
     fn sign(&mut self, statement: &RosterStatement) -> bool {
         let line = self
             .credentials()
@@ -232,10 +237,11 @@ impl HostTrust {
         std::mem::take(&mut self.lease_messages)
     }
 
-    /// Returns the members after a change of the roster, and broadcasts the records that others
-    /// lack.
+    /// Finishes a change to the roster: broadcasts the unsent records, and returns the rebuilt
+    /// index of members.
     pub(crate) fn take_changed(&mut self, out: &mut dyn ChannelContext) -> Option<Arc<Members>> {
-        // A confirmed record would outlast a revocation of its signer that this host has forgotten.
+        // A restored host signs no confirmation, because its backup may be missing a revocation. A
+        // record that it confirmed would stay valid although its signer was revoked.
         if !self.is_on_hold
             && let Some(ours) = self.credentials()
             && let Some(seen) = ours.roster.confirmation(ours.key.public())
@@ -251,7 +257,7 @@ impl HostTrust {
         self.members.clone()
     }
 
-    /// Lets a restored host sign what it has held back.
+    /// Marks a restore from backup as complete, which lets this host sign roster records again.
     pub(crate) fn end_hold(&mut self) {
         self.is_on_hold = false;
         if let Some(credentials) = self.change() {
@@ -264,11 +270,12 @@ impl HostTrust {
         self.is_changed
     }
 
-    /// Adds a connection. `key`: the one with which it was made, and the admissions that the peer
-    /// has presented.
+    /// Registers a new connection. `key` contains the key that the peer proved in the handshake,
+    /// and the admission records that it presented.
     ///
     /// # Errors
-    /// Says why the peer is not welcome. The roster may have changed since the handshake began.
+    /// Returns the reason if the peer must be disconnected. This can happen despite a successful
+    /// handshake, because the roster may have changed since.
     pub(crate) fn admit(
         &mut self,
         conn: ConnId,
@@ -339,14 +346,14 @@ impl HostTrust {
         {
             let request = ours.key.sign(SignaturePurpose::Enrolment, &self.own);
             for admin in ours.roster.admins() {
-                // The request is repeated with each tick.
+                // A failure can be ignored, because the request is repeated on each tick.
                 let _ = out.unicast(admin.name, request.clone().into());
             }
         }
     }
 
-    /// Uses the token `id` for the host with this key. `now` is in Unix seconds, and `owners` are
-    /// the peers in the address ring.
+    /// Admits the host with `key`, consuming one use of the invitation token `id`. `now` is in Unix
+    /// seconds, and `owners` are the peers in the address ring.
     pub(crate) fn redeem(
         &mut self,
         now: i64,
@@ -373,7 +380,7 @@ impl HostTrust {
         if self.is_on_hold {
             return Err(AdmissionRefusal::NotSaved);
         }
-        // Every host joins with a new key.
+        // Every host joins with a new key, so refuse a key that the roster already contains.
         if ours.roster.hosts().contains_key(&key) {
             return Err(AdmissionRefusal::Unacceptable);
         }
@@ -393,8 +400,8 @@ impl HostTrust {
             admin,
             token: Some(id),
             ephemeral: invitation.absence.map(|absence| LeaseTerms {
-                // The clock keeps an admin that was restored from a backup from using a number
-                // again.
+                // Use the clock as a lower bound, so that an admin restored from a backup does not
+                // reuse a serial number.
                 serial: ours
                     .roster
                     .next_serial(ours.key.public())
@@ -422,14 +429,14 @@ fn is_safe_in_shell(nickname: &str) -> bool {
 }
 
 impl RecordSet for HostTrust {
-    /// The roster has a limit of its own.
+    /// The roster enforces its own size limit, so the channel needs none for records.
     const LIMITS: ChannelLimits = ChannelLimits::NO_RECORDS;
 
     fn keys(&self) -> Keys {
         self.roster().map(Roster::keys).unwrap_or_default()
     }
 
-    /// Records never change.
+    /// Returns version 1 for every known record, because records never change.
     fn version(&self, key: u64) -> Option<Version> {
         self.roster()?
             .line(key)
@@ -475,8 +482,9 @@ impl RecordSet for HostTrust {
         lines
     }
 
-    /// Handles a message about a revocation or a lease, or enrols a host. Until the cluster is
-    /// locked, whoever has the password is a member.
+    /// Handles a unicast message: a revocation confirmation, a lease message, or an enrolment
+    /// request. Until the cluster is locked, an admin enrols any connected host, since that host
+    /// has the password.
     fn on_message(&mut self, out: &mut dyn ChannelContext, from: PeerName, payload: &[u8]) {
         if let Ok(message) = serde_json::from_slice(payload)
             && let Some(signer) =

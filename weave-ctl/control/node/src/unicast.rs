@@ -1,6 +1,6 @@
-//! Gossip channels that carry single messages instead of replicated state. One of them carries the
-//! questions that hosts ask each other, and their answers (control.md 9.1), which the node passes
-//! on without reading them.
+//! Gossip channels that carry individual messages instead of replicated state. For example,
+//! `weave-ask` carries queries between hosts and their answers, which the node passes on without
+//! parsing them (control.md 9.1).
 
 use std::sync::Arc;
 
@@ -16,17 +16,17 @@ pub const MAX_MESSAGE: usize = 1 << 20;
 /// Treatment of broadcasts on a unicast channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NoticeHandling {
-    /// They are passed on.
+    /// Broadcasts are forwarded to other peers.
     Relayed,
-    /// They end here.
+    /// Broadcasts are not forwarded.
     Dropped,
 }
 
-/// Channel of messages to single peers, and of a notice to all.
+/// Channel for messages to individual peers. It also supports an empty broadcast, called a notice.
 pub(crate) struct UnicastChannel {
     /// Messages that have arrived in this turn, with their senders.
     pub(crate) received: Vec<(PeerName, Vec<u8>)>,
-    /// Time of the latest broadcast, which has no content.
+    /// Time at which the latest notice arrived.
     pub(crate) notice_at: Option<Now>,
     notices: NoticeHandling,
     max_message: usize,

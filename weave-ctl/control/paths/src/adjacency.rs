@@ -1,4 +1,5 @@
-//! Summary of one peer's paths for the forwarding tables and the report, whichever program it runs.
+//! Summary of the paths to one peer, for the forwarding tables and the report. It is the same for
+//! weave and Weave Net peers.
 
 use weave_types::Now;
 use weave_types::fallback::Fallback;
@@ -13,13 +14,13 @@ pub(crate) struct Adjacency {
     /// Overlay in use; `None` until one has worked.
     pub(crate) overlay: Option<Overlay>,
     pub(crate) tries_fast_path: bool,
-    /// The fast path, even if it is not usable: the peer may already send on it.
+    /// The fast path. It is set even while unusable, because the peer may already send on it.
     pub(crate) fast_path: Option<FastPath>,
     /// Maximum inner packet size of the VXLAN packets that sleeve's threads write, in bytes.
     pub(crate) vxlan_limit: u32,
     pub(crate) sleeve: Option<(SessionId, SleevePath)>,
-    /// Peer that gets the fragments for this one: itself, or a relay. `None` for Weave Net, which
-    /// knows no fragments.
+    /// Peer to send fragments to: the destination itself, or a relay. `None` for Weave Net peers,
+    /// which don't support these fragments.
     pub(crate) first_hop: Option<PeerName>,
 }
 
@@ -40,9 +41,10 @@ pub struct PathStatus {
     pub is_over_tcp: bool,
     /// Whether frames pass only while the daemon runs.
     pub needs_daemon: bool,
-    /// Whether frames skip this host's stack; `None` unless the fast path is in use.
+    /// Whether frames bypass this host's network stack; `None` unless the fast path is in use.
     pub bypasses_stack: Option<bool>,
-    /// Reason why frames take this host's stack, unless that is usual for this connection.
+    /// Reason why frames go through this host's network stack, if that is unusual for this
+    /// connection.
     pub detour: Option<String>,
     /// Reason why no overlay works any more.
     pub failure: Option<String>,

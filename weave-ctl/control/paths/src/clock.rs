@@ -2,8 +2,8 @@
 
 use weave_types::Now;
 
-/// Collects deadlines from the code that checks them, so that no list of timers can disagree with
-/// that code.
+/// A clock that records each deadline as it is checked. The next wake-up is thus derived from the
+/// checks themselves, and there is no separate list of timers that could get out of sync.
 #[derive(Debug)]
 pub(crate) struct DeadlineClock {
     pub(crate) now: Now,
@@ -19,7 +19,7 @@ impl DeadlineClock {
         }
     }
 
-    /// Returns whether a time has come. If not, the caller runs again at that time.
+    /// Returns whether `at` has been reached. If not, schedules a wake-up for that time.
     pub(crate) fn has_reached(&mut self, at: Now) -> bool {
         if at > self.now {
             self.wake_at(at);

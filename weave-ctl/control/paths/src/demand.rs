@@ -1,10 +1,10 @@
-//! The peers for which this host has had frames recently. In a partial mesh only they and the
-//! neighbours have paths (wire.md 14.9).
+//! Tracks the peers that this host has recently sent frames to. In a partial mesh, paths are only
+//! kept to these peers and to direct neighbours (wire.md 14.9).
 //!
 //! # States
 //! A peer is *in use* from its first frame until [`IDLE_TIMEOUT`] after the last, and *idle*
-//! otherwise. If the pair needs a connection, that gets a *head start*, during which the frames
-//! wait.
+//! otherwise. If the two hosts need a connection, frames are delayed briefly while it is set up.
+//! This delay is called the connection's *head start*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,20 +15,21 @@ use weave_types::name::PeerName;
 
 /// Time without a sent frame after which a peer is idle.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
-/// Resolution of that timeout, so that traffic need not move a timer.
+/// Interval between checks for idle peers. Checking periodically avoids resetting a timer for every
+/// frame.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
-/// Time for which frames wait for a connection. Relays would open paths of their own for them, and
-/// a session would be replaced.
+/// Time for which frames wait for a connection before they are relayed. Relaying at once would make
+/// the relays open paths of their own, and start a session that is soon replaced.
 const HEAD_START: Duration = Duration::from_secs(1);
-/// Time after the first frame for which a peer counts as active, whatever the samples of traffic
-/// say.
+/// Time after its first frame during which a peer counts as active, regardless of the traffic
+/// samples.
 const NEW: Duration = Duration::from_secs(10);
 
-/// Prerequisite of a pair's direct path.
+/// What two hosts need before they can have a direct path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PathPrerequisite {
     Session,
-    /// Only a connection can agree on unencrypted frames.
+    /// A TCP connection, which is the only way to negotiate unencrypted frames.
     Connection,
 }
 
@@ -46,11 +47,11 @@ pub(crate) struct PeerDemand {
     sweep_at: Option<Now>,
     /// End of each head start.
     head_starts: BTreeMap<PeerName, Now>,
-    /// Peers that became idle without the connection that they needed. The kernel counts relayed
-    /// frames for the relay, so such a peer seems idle time and again, and a head start would stall
-    /// its traffic.
+    /// Peers that became idle without ever getting the connection that they needed. They get no
+    /// head start next time. The kernel attributes relayed frames to the relay, so such a peer
+    /// repeatedly appears idle, and each head start would stall its traffic.
     unconnected: BTreeSet<PeerName>,
-    /// Peers that have come to need a connection, or no longer do.
+    /// Peers whose need for a connection has changed, with the new value.
     connection_changes: BTreeMap<PeerName, bool>,
 }
 
@@ -89,8 +90,8 @@ impl PeerDemand {
         }
     }
 
-    /// Has a peer dialled, and its connection kept, as if frames needed that. They do not wait for
-    /// it.
+    /// Requests a connection to a peer and keeps it open, as if there were traffic for that peer.
+    /// Frames are not delayed while it is set up.
     pub(crate) fn require_connection(&mut self, now: Now, peer: PeerName) {
         self.insert(now, peer, PathPrerequisite::Connection);
         self.head_starts.remove(&peer);
@@ -142,8 +143,8 @@ impl PeerDemand {
         }
     }
 
-    /// Returns whether each peer needs a connection, for those where that has changed since the
-    /// last call.
+    /// Returns the peers whose need for a connection has changed since the last call, with the new
+    /// value.
     pub(crate) fn take_connection_changes(&mut self) -> BTreeMap<PeerName, bool> {
         std::mem::take(&mut self.connection_changes)
     }

@@ -7,17 +7,18 @@ use weave_types::name::{PeerName, ShortId};
 
 use crate::SessionId;
 
-/// Number of *lanes*: flows to a peer are spread over them, and each has its own key.
+/// Number of lanes per tunnel. A lane is an ESP state with its own key, and flows to a peer are
+/// spread across the lanes.
 pub const LANES: usize = 4;
 /// Lowest SPI that is not reserved (RFC 4303 section 2.1).
 pub const MIN_SPI: u32 = 0x100;
-/// Bits that are set in the SPIs of NAT-T. They tell its packets from those of sleeve, which begin
-/// with a name.
+/// Bits that are set in every SPI used with NAT-T. They distinguish ESP packets from sleeve packets
+/// on the same port, which begin with a peer name.
 pub const NAT_T_SPI_BITS: u32 = 0xfff0_0000;
-/// Bytes that NAT-T needs in addition: the UDP header (RFC 3948).
+/// Extra bytes that NAT-T adds to a packet for its UDP header (RFC 3948).
 pub(crate) const UDP_OVERHEAD: u32 = 8;
 
-/// Values from which both ends create one state.
+/// Values from which both ends derive one IPsec state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeyParameters {
     /// Salt of the key derivation.
@@ -42,7 +43,7 @@ pub struct TunnelId {
     pub encapsulation: Encapsulation,
 }
 
-/// Ends and secret of a tunnel. None of them ever changes: another address needs another session.
+/// Endpoints and secret of a tunnel. They never change, so a new address requires a new session.
 #[derive(Clone)]
 pub struct EspTunnel {
     pub peer: PeerName,
@@ -52,8 +53,8 @@ pub struct EspTunnel {
     pub local: IpAddr,
     /// Address of the peer. The port matters only with [`Encapsulation::Udp`].
     pub remote: SocketAddr,
-    /// UDP destination port of the VXLAN packets that the peer sends inside ESP. Each host sends to
-    /// the number of its own port.
+    /// UDP destination port of the VXLAN packets that the peer sends inside ESP. Each host uses its
+    /// own VXLAN port number as the destination.
     pub inbound_vxlan_port: u16,
     /// Secret from which both ends derive a key and an SPI for each encapsulation, receiver and
     /// lane.
@@ -69,8 +70,9 @@ pub enum TunnelEvent {
     Encrypting { slot: u16 },
     /// This host cannot have such a tunnel; the text says why.
     Unusable(String),
-    /// The tunnel still works, but a key has protected enough packets.
+    /// The tunnel still works, but a key has encrypted so many packets that it should be replaced.
     Worn,
-    /// Only a new session can help: another program has deleted the states, or an SPI is taken.
+    /// The tunnel is broken and needs a new session, because another program has deleted its states
+    /// or an SPI is already in use.
     Lost,
 }

@@ -14,7 +14,8 @@ use crate::{esp, forwarding, sleeve, weave_net};
 /// Interval at which the data path reports [`PathInput::Traffic`] while there is any.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Identifies a session on this host: the keys, if any, under which two hosts exchange frames.
+/// Identifies a session on this host. A session is the set of keys, if any, that two hosts use to
+/// exchange frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SessionId {
     /// The session lasts as long as this connection: it is unencrypted, or the peer runs Weave Net.
@@ -26,7 +27,7 @@ pub enum SessionId {
 /// Observation of the data path.
 #[derive(Debug)]
 pub enum PathInput {
-    /// The fast path has received a heartbeat: a probe, a reply, or one of Weave Net.
+    /// The fast path has received a heartbeat, which is a probe, a reply, or a Weave Net heartbeat.
     Heartbeat(Heartbeat),
     /// Result of [`PathCommand::Heartbeat`].
     HeartbeatSent(SessionId, Result<(), SendError>),
@@ -34,8 +35,8 @@ pub enum PathInput {
     Sleeve(SessionId, sleeve::PathEvent),
     /// The TCP stream to a peer is open, or has ended.
     Stream { peer: PeerName, is_open: bool },
-    /// Frames since the previous sample, at most [`SAMPLE_INTERVAL`] after one was sent. Idle peers
-    /// are left out.
+    /// Traffic counts since the previous sample, reported at most [`SAMPLE_INTERVAL`] after a frame
+    /// was sent. Idle peers are left out.
     Traffic(Vec<TrafficSample>),
     /// Sleeve has a frame for a peer in [`sleeve::SleeveTables::on_demand`].
     Demand(PeerName),
@@ -54,15 +55,15 @@ pub enum PathInput {
 /// The counters that a [`TrafficSample`] comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TrafficSource {
-    /// Those of the fast path, for the next hop with this short ID.
+    /// The fast path's counters for the next hop with this short ID.
     Kernel(ShortId),
-    /// Those of sleeve, for all sessions with this peer. They include fragments that one of the two
+    /// Sleeve's counters for all sessions with this peer. They include fragments that either host
     /// relays.
     Sleeve(PeerName),
 }
 
-/// Frames exchanged with one peer in one interval. Probes and their replies never count, nor
-/// fragments of them.
+/// Frames exchanged with one peer in one interval. Probes, their replies, and fragments of either
+/// are not counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TrafficSample {
     pub source: TrafficSource,
@@ -106,7 +107,7 @@ pub enum StackBypass {
     Allowed,
     /// The back end of the fast path cannot do that.
     Unsupported,
-    /// The host's configuration is against it, for this reason.
+    /// The host's configuration rules out a bypass, for the given reason.
     Forbidden(String),
 }
 
@@ -127,7 +128,8 @@ impl UnderlayRoute {
 /// Protection of the VXLAN packets on a [`NewPath`].
 #[derive(Clone)]
 pub enum VxlanProtection {
-    /// None. Earlier tunnels to the address are removed, unless they are still open.
+    /// No encryption. Leftover tunnels to the address are removed, unless a session still has them
+    /// open.
     None,
     /// Tunnels that [`KernelCommand::OpenTunnel`] provides.
     Tunnels,
@@ -136,7 +138,7 @@ pub enum VxlanProtection {
     WeaveNet(SessionKey),
 }
 
-/// Address of a peer, whose underlay route the host follows.
+/// Describes a path to a peer. The host watches the underlay route to its address for changes.
 #[derive(Clone)]
 pub struct NewPath {
     pub peer: PeerName,
@@ -151,19 +153,21 @@ pub struct NewPath {
     pub protection: VxlanProtection,
 }
 
-/// Change of the kernel's state, which may take its time. Commands are carried out in order.
+/// Command that changes kernel state. Commands may be slow, and are carried out in order.
 pub enum KernelCommand {
     /// Looks up and follows a route. Answered by [`PathInput::Route`] or [`PathInput::NoRoute`].
     Open(SessionId, NewPath),
-    /// The peer's heartbeats come from another address, or the route has to be looked up again.
+    /// Looks up the route again, for the given peer address. Used when the peer's heartbeats come
+    /// from a new address, or the route may be outdated.
     Reroute(SessionId, IpAddr),
-    /// An IP packet of this length in bytes has reached the peer, so an ICMP error that said
-    /// otherwise was false.
+    /// Reports that an IP packet of this length in bytes has reached the peer, which disproves any
+    /// ICMP error that claimed a smaller MTU.
     Carries(SessionId, u32),
     /// Prepares to decrypt. Answered by [`esp::TunnelEvent::Decrypting`]. No tunnel is opened
     /// twice.
     OpenTunnel(esp::TunnelId, Box<esp::EspTunnel>),
-    /// The peer can decrypt. Answered by [`esp::TunnelEvent::Encrypting`].
+    /// Starts encrypting, now that the peer can decrypt. Answered by
+    /// [`esp::TunnelEvent::Encrypting`].
     ActivateTunnel(esp::TunnelId),
     /// Encrypts with the key that a Weave Net peer has announced.
     WeaveNetKey(ConnId, esp::KeyParameters),
@@ -185,7 +189,7 @@ pub enum SleeveCommand {
     Update(SessionId, sleeve::PathState),
     /// Sends one of Weave Net's special frames.
     Send(SessionId, sleeve::SpecialFrame),
-    /// Sends a probe or a reply, whichever route the session's frames take.
+    /// Sends a probe or a reply on `route`, regardless of the route that the session's frames take.
     Probe {
         session: SessionId,
         route: sleeve::SleeveRoute,
@@ -195,8 +199,9 @@ pub enum SleeveCommand {
         ttl: Option<u8>,
         probe: sleeve::Probe,
     },
-    /// Opens the TCP stream to a peer from a local address, with a ticket. It replaces an earlier
-    /// one, and carries the packets of all sessions with that peer.
+    /// Opens a TCP stream to a peer from the given local address, and presents the ticket that the
+    /// peer expects. The stream replaces any earlier one, and carries the packets of all sessions
+    /// with that peer.
     Dial(PeerName, IpAddr, SocketAddr, u64),
     /// Accepts one TCP stream with this ticket.
     Expect(PeerName, u64),

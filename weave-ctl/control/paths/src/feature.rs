@@ -1,6 +1,6 @@
-//! Features that weave peers announce in the handshake, about their overlays (wire.md 2.7).
+//! Names of the overlay-related features that weave peers announce in the handshake (wire.md 2.7).
 
-/// Key of the overlay MTU, in bytes.
+/// Feature that contains the overlay MTU, in bytes.
 pub(crate) const MTU: &str = "MTU";
-/// Key of the prefix of the IPv6 addresses of the peer's containers.
+/// Feature that contains the IPv6 prefix of the peer's containers.
 pub const IPV6_PREFIX: &str = "IPv6Prefix";

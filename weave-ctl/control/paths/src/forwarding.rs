@@ -1,5 +1,5 @@
-//! Forwarding tables: computes the contents of the BPF maps from the mesh topology and the state of
-//! the paths. No I/O.
+//! Computes the contents of the BPF forwarding maps from the mesh topology and the state of the
+//! paths. `Forwarding` turns a `ForwardingView` into `ForwardingTables`, and does no I/O.
 //!
 //! A peer whose daemon has died or restarts disappears from the topology at once, but its kernel
 //! goes on forwarding. Its next hop is therefore retained for a while. Next hops on sleeve are not
@@ -15,8 +15,8 @@ use weave_mesh::routes::BroadcastTree;
 use weave_types::Now;
 use weave_types::name::{PeerName, ShortId};
 
-/// Time for which the next hop of a vanished peer is retained: the timeout of a silent path
-/// (wire.md 8.6).
+/// Time for which the next hop of a vanished peer is retained. It equals the timeout after which a
+/// silent path counts as dead (wire.md 8.6).
 pub(crate) const RETENTION: Duration = Duration::from_secs(60);
 
 /// Fast path to a neighbour, resolved down to the network interface.
@@ -88,14 +88,15 @@ pub struct ForwardingView {
     pub overlays: BTreeMap<PeerName, Overlay>,
     /// Broadcast trees by origin, including the tree of this host.
     pub floods: BTreeMap<PeerName, BroadcastTree>,
-    /// Whether these are one tree, as in a partial mesh.
+    /// Whether all origins share one broadcast tree, as they do in a partial mesh.
     pub shares_tree: bool,
     /// Name of this host.
     pub own_name: Option<PeerName>,
     /// Peers that are no longer connected to this host, but whose last topology record still lists
     /// that connection. Most likely their daemon is dead and their kernel still forwards.
     pub orphans: BTreeSet<PeerName>,
-    /// Reachable peers whose path opens at the first frame, which sleeve has to see.
+    /// Reachable peers whose path is only opened when there is traffic. Their frames are sent to
+    /// sleeve, so that the daemon notices the first one.
     pub on_demand: BTreeSet<PeerName>,
     /// Overlay MTU of this host, in bytes.
     pub mtu: u32,
@@ -143,7 +144,8 @@ pub struct ForwardingTables {
 struct RetainedNextHop {
     hop: NextHop,
     until: Now,
-    /// Time at which it gives way to sleeve, while only that works on a new connection.
+    /// Time at which sleeve replaces this next hop. It is set while a new connection to the peer
+    /// works over sleeve but not yet over the fast path.
     yields_at: Option<Now>,
 }
 
@@ -164,7 +166,8 @@ impl RetainedNextHop {
     }
 }
 
-/// Time that a new connection gets to validate the fast path which its predecessor has left in use.
+/// Time that a new connection has to validate the fast path that the previous connection left in
+/// use.
 const VALIDATION_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Time for which a neighbour may still send directly after this host has begun to use a relay for
@@ -177,8 +180,8 @@ pub struct Forwarding {
     /// Usable next hops as of the last update, by short ID.
     usable: BTreeMap<u32, NextHop>,
     retained: BTreeMap<u32, RetainedNextHop>,
-    /// Direct next hops that a relay has replaced. Both ends learn of it at different times, so
-    /// their packets are still accepted.
+    /// Direct next hops that have been replaced by a relay. The two ends switch at different times,
+    /// so direct packets from these peers are still accepted for a while.
     replaced: BTreeMap<u32, RetainedNextHop>,
     short_ids: BTreeMap<PeerName, u32>,
 }
@@ -218,8 +221,8 @@ impl Forwarding {
         self.retained.remove(&id);
     }
 
-    /// Forgets the next hops of an earlier daemon that lead to or through a short ID whose peer is
-    /// unknown, also to `view`.
+    /// Forgets the next hops inherited from an earlier daemon that lead to or through a short ID
+    /// which neither this state nor `view` can map to a peer.
     pub fn forget_unidentified(&mut self, view: &ForwardingView) {
         let listed = view.peers.values().map(|id| u32::from(id.get()));
         let known: BTreeSet<_> = self.short_ids.values().copied().chain(listed).collect();
@@ -273,8 +276,8 @@ impl Forwarding {
                 .insert(id.get().into(), hop.unwrap_or_default());
         }
 
-        // Routes are computed with a delay, so one may lead over a new connection whose overlays do
-        // not work yet.
+        // Skip routes over a new connection whose overlays do not work yet. They can occur because
+        // routes are computed with a delay.
         let routed: BTreeSet<u32> = view
             .routes
             .iter()
@@ -287,7 +290,8 @@ impl Forwarding {
             .filter_map(|name| view.short_id_of(name))
             .filter(|id| self.was_direct(*id))
             .collect();
-        // An orphan that was reached directly counts as vanished, even if a relay offers a route.
+        // Treat a directly reached peer whose daemon seems dead as vanished, even if a relay offers
+        // a route. That retains its direct next hop.
         let live: BTreeSet<u32> = routed.difference(&orphans).copied().collect();
         self.track_replaced(now, &tables, &live);
         self.retain_vanished(now, view, &live);
@@ -343,8 +347,9 @@ impl Forwarding {
         self.replaced.retain(|_, replaced| replaced.until > now);
     }
 
-    /// Hides sleeve where it has merely been quicker than the fast path on a new connection. A
-    /// retained next hop carries the traffic meanwhile, and stays if that connection ends again.
+    /// Returns the view without sleeve for new connections on which sleeve merely came up before
+    /// the fast path. The retained next hop carries the traffic meanwhile, and is still there if
+    /// the connection ends again.
     fn without_early_sleeve<'a>(
         &mut self,
         now: Now,
@@ -355,7 +360,7 @@ impl Forwarding {
             .tries_fast_path
             .iter()
             .filter(|name| view.is_on_sleeve(name));
-        // Without a route, sleeve carries nothing.
+        // Ignore peers without a route, because sleeve carries no traffic for them anyway.
         let on_sleeve: BTreeMap<u32, &PeerName> = on_sleeve
             .filter(|name| view.routes.contains_key(name))
             .filter_map(|name| Some((view.short_id_of(name)?, name)))
@@ -427,7 +432,7 @@ impl Forwarding {
 
     fn floods(&self, view: &ForwardingView, routed: &BTreeSet<u32>) -> BTreeMap<u32, FloodHops> {
         let mut floods = BTreeMap::new();
-        // In a partial mesh, all origins behind one neighbour have the same tree.
+        // Cache the result per tree. In a partial mesh, all origins behind one neighbour share it.
         let mut known = BTreeMap::new();
         for (origin, tree) in &view.floods {
             let Some(origin) = view.own_or_other_id(origin) else {
@@ -448,9 +453,11 @@ impl Forwarding {
         floods
     }
 
-    /// Returns the vanished neighbours that still receive this host's broadcasts: no other peer
-    /// relays them, and the neighbour does not send them back. In a partial mesh its kernel would
-    /// pass them on along the old tree, so that other hosts would get them twice.
+    /// Returns the vanished neighbours that should still be sent this host's broadcasts, because no
+    /// other peer relays broadcasts to them.
+    ///
+    /// In a partial mesh there are none. Their kernels would forward the broadcasts along the old
+    /// tree, and other hosts would receive duplicates.
     fn vanished_neighbours(&self, view: &ForwardingView, routed: &BTreeSet<u32>) -> Vec<u32> {
         if view.shares_tree {
             return Vec::new();
@@ -475,8 +482,8 @@ impl Forwarding {
 
         for (name, path) in &view.fast_paths {
             let short_id = view.peers.get(name).map_or(0, |id| id.get().into());
-            // Until heartbeats have passed the stack, the host's firewall may be against this
-            // traffic.
+            // Only bypass the network stack once heartbeats have passed through it, which proves
+            // that the host's firewall allows this traffic.
             let bypass = (path.usable && path.bypasses_on_receive).then_some(path.ifindex);
             add_sender(
                 &mut senders,
@@ -505,14 +512,14 @@ fn add_sender(
         ..VxlanSender::default()
     });
 
-    // A tunnel with a slot identifies its peer itself. Its entry only refuses unencrypted packets.
+    // A tunnel with a slot already identifies its peer, so its entry here only serves to reject
+    // unencrypted packets. Other senders are identified by this entry.
     if tunnel.is_none_or(|slot| slot == 0) {
         sender.short_id = short_id;
         sender.ifindex = bypass.unwrap_or(0);
     }
 
-    // If several neighbours have one address, encryption is demanded as soon as one of them needs
-    // it.
+    // If several neighbours share an address, require encryption as soon as any of them uses it.
     sender.mark |= tunnel.map_or(0, |_| DECRYPTED_MARK);
 }
 
@@ -538,7 +545,8 @@ fn flood_hops(view: &ForwardingView, tree: &BroadcastTree, further: Vec<u32>) ->
         from: from.unwrap_or_default(),
         ..FloodHops::default()
     };
-    // Sleeve comes first: excess next hops at the end are cut off.
+    // List sleeve first, so that it survives if there are too many next hops and the list is
+    // truncated.
     for (slot, hop) in entry.hops.iter_mut().zip(sleeve.into_iter().chain(ids)) {
         *slot = hop;
         entry.count += 1;
@@ -577,7 +585,7 @@ fn flag(is_set: bool, bit: u32) -> u32 {
 }
 
 impl FastPath {
-    /// Returns the path as the BPF programs have it. `via` is the short ID of the neighbour.
+    /// Converts the path to the format of the BPF maps. `via` is the short ID of the neighbour.
     pub(crate) fn next_hop(&self, via: ShortId) -> NextHop {
         let (dst_mac, src_mac) = self.macs.unwrap_or_default();
         NextHop {

@@ -9,8 +9,8 @@ use crate::message::{Nat, PunchCandidates};
 
 /// Maximum number of addresses that a host announces.
 pub(crate) const MAX_CANDIDATES: usize = 8;
-/// TTLs that a packet may have which opens this host's routers: it passes one, two or three of
-/// them.
+/// Possible TTLs for hole-punching packets, which only need to open this host's own NAT routers.
+/// They pass one, two and three routers respectively.
 pub(crate) const LOW_TTLS: [u8; 3] = [2, 3, 4];
 /// Maximum number of candidates that are addresses of NAT routers.
 const MAX_TRANSLATED: usize = 2;
@@ -20,9 +20,10 @@ const MAX_TRANSLATED: usize = 2;
 pub(crate) struct ReflexiveAddress {
     /// Address of this host in the connection.
     pub(crate) local: IpAddr,
-    /// Source of this host's UDP packets when they arrive; `None` while they do not.
+    /// Source address of this host's UDP packets as the neighbour receives them; `None` while none
+    /// arrive.
     pub(crate) mapped: Option<SocketAddr>,
-    /// Number of routers on the way, if there are few.
+    /// Number of routers on the way to the neighbour, if it is small enough to be measured.
     pub(crate) routers: Option<u8>,
     /// Whether replies that show the address or the routers are still expected.
     pub(crate) is_pending: bool,
@@ -83,14 +84,14 @@ impl CandidateGatherer {
             && all.iter().all(|reflexive| reflexive.routers.is_none())
     }
 
-    /// Returns what this host tells a peer.
+    /// Returns the candidate addresses and NAT type that this host announces to a peer.
     pub(crate) fn candidates(&self) -> PunchCandidates {
         let own = self.own().map(|ip| SocketAddr::new(ip, self.port));
         let mut addresses = first_reachable(own, MAX_CANDIDATES - MAX_TRANSLATED);
         addresses.sort_by_key(|address| !is_private(address.ip()));
 
-        // A router that has changed the port only because another of its hosts uses it may keep it
-        // for the next destination.
+        // Also offer each public address with the original port. A router may have changed the port
+        // only because another host was using it, and may preserve it for the next destination.
         let guesses = self
             .translated()
             .map(|mapped| SocketAddr::new(mapped.ip(), self.port));
@@ -129,7 +130,7 @@ fn first_reachable(addresses: impl Iterator<Item = SocketAddr>, limit: usize) ->
     weave_mesh::candidates::distinct(addresses.filter(is_reachable), limit)
 }
 
-/// Returns whether an address can be that of one other host.
+/// Returns whether an address could be the unicast address of another host.
 fn is_reachable(address: &SocketAddr) -> bool {
     let ip = address.ip();
     let is_special =

@@ -16,7 +16,7 @@ pub fn packet((dst, src): (u16, u16), conn_uid: u64, mtu: u32, kind: u16) -> Vec
     bytes[4..8].copy_from_slice(&vni.to_be_bytes());
 
     bytes[22..30].copy_from_slice(&conn_uid.to_be_bytes());
-    // The length field has only 16 bits, so it holds the length modulo 2^16.
+    // The length field has only 16 bits, so it stores the length modulo 2^16.
     bytes[30..32].copy_from_slice(&(frame_len as u16).to_be_bytes());
     bytes[8 + Heartbeat::KIND_OFFSET] = kind as u8;
     bytes
@@ -31,6 +31,7 @@ mod tests {
     #[test]
     fn a_heartbeat_has_the_bytes_of_the_specification() {
         let bytes = packet((0xabc, 0x123), UID, 1376, 0);
+
         assert_eq!(bytes.len() + 8, 0x057e, "UDP length");
         assert_eq!(bytes[..8], [8, 0, 0, 0, 0xab, 0xc1, 0x23, 0]);
         assert_eq!(bytes[8..22], [0; 14]);

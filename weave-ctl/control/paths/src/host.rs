@@ -16,7 +16,8 @@ use crate::gatherer::CandidateGatherer;
 use crate::key_exchange::{ExchangeCredentials, SessionParameters};
 use crate::{Config, KernelCommand, PathCommand, PathOutput, SessionId, SleeveCommand};
 
-/// Limit for probes to one IP address from which none is answered, whoever has named it.
+/// Rate limit for probes to an IP address that has never replied. It is shared by all peers that
+/// announce that address.
 const UNVALIDATED: RefillRate = RefillRate {
     burst: 16,
     every: Duration::from_secs(4),
@@ -28,8 +29,8 @@ pub(crate) struct LocalHostState {
     pub(crate) credentials: Option<ExchangeCredentials>,
     pub(crate) gatherer: CandidateGatherer,
     pub(crate) secrets: SecretSource,
-    /// Whether frames for peers without a connection go in their sessions, and not from neighbour
-    /// to neighbour.
+    /// Whether frames for peers without a connection are sent in an end-to-end session, instead of
+    /// hop by hop between neighbours.
     pub(crate) is_end_to_end: bool,
     pub(crate) demand: PeerDemand,
     /// Peers that have connected since the last flush.
@@ -40,8 +41,8 @@ pub(crate) struct LocalHostState {
     pub(crate) owners: BTreeMap<SessionId, PeerName>,
     /// Peers that sleeve reaches directly, and that can therefore relay, with their round trips.
     pub(crate) relays: BTreeMap<PeerName, Duration>,
-    /// Relays through which probes go unanswered. The path to the relay itself may be idle, and at
-    /// fault.
+    /// Relays through which probes go unanswered. The fault may lie in the path to the relay
+    /// itself, which can go unnoticed while that path is idle.
     pub(crate) suspect_relays: BTreeSet<PeerName>,
     /// Whether the forwarding tables have to be computed.
     pub(crate) is_stale: bool,
@@ -89,8 +90,8 @@ impl LocalHostState {
         u16::try_from(self.config.mtu.bytes()).unwrap_or(u16::MAX)
     }
 
-    /// Returns whether this host needs a session with a peer that has no connection. The mesh may
-    /// be waiting for hole punching.
+    /// Returns whether this host needs a session with a peer that it has no connection to. One
+    /// reason is that the mesh wants a connection, and needs hole punching to get it.
     pub(crate) fn wants_session(&self, mesh: &Mesh, peer: PeerName) -> bool {
         if !mesh.is_partial() {
             return true;
@@ -129,8 +130,8 @@ impl LocalHostState {
             .take(now, UNVALIDATED)
     }
 
-    /// Lifts the limit on probes to an address. Many hosts may share the address, and only one that
-    /// receives there can reply.
+    /// Lifts the rate limit on probes to an address that has replied. This is safe even if many
+    /// hosts share the address, because only a host that receives there can reply.
     pub(crate) fn mark_validated(&mut self, address: IpAddr) {
         self.unvalidated.remove(&address);
     }

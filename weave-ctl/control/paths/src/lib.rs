@@ -1,4 +1,6 @@
-//! Paths from this host to its peers, and the forwarding tables that follow from them. No I/O.
+//! Finds, tests and selects the paths from this host to its peers, and derives the forwarding
+//! tables from them. `Paths` is the state machine: it takes `PathInput` events, returns
+//! `PathOutput` commands, and does no I/O.
 //!
 //! Each weave peer has **one session and one table of paths**, whether or not the mesh has a
 //! connection to it:
@@ -11,18 +13,19 @@
 //!
 //! | module | task |
 //! |---|---|
-//! | `peer` | owns the session and the table, and fills that with addresses, tunnels and relays |
+//! | `peer` | owns the session and the table, and fills the table with addresses, tunnels and relays |
 //! | `prober` | tests every path in the same way, and searches its MTU |
-//! | `demand` | knows the peers for which this host has frames |
+//! | `demand` | tracks the peers that this host sends frames to |
 //! | `ranking` | chooses among the paths that work |
 //! | [`key_exchange`] | TLS 1.3 in the mesh's messages, over any route |
 //! | [`forwarding`] | the contents of the kernel's maps, which outlast a peer's daemon |
 //! | [`weave_net`] | Weave Net's heartbeats, keys and overlay switch; frozen |
 //!
-//! **Probes take the same way as frames** (docs/reference/underlays.md). On the fast path the
-//! daemon writes them to the VXLAN device, whose program sends them with the code for containers'
-//! frames. They count only after the receiver's stack. `weave-ctl/kernel/linux/src/steering.rs`
-//! rules out stack bypass where it would evade IPsec or a routing rule.
+//! **Probes follow the same route as frames** (docs/reference/underlays.md). On the fast path the
+//! daemon writes them to the VXLAN device, whose BPF program sends them with the same code as
+//! containers' frames. A probe only counts once it has passed the receiver's network stack.
+//! `weave-ctl/kernel/linux/src/steering.rs` disables stack bypass where it would evade IPsec or a
+//! routing rule.
 //!
 //! **MTU.** The MTU of a host's containers is chosen at the start ([`mtu`]); hosts may have
 //! different ones. Each pair uses the largest size that both hosts and the path between them
@@ -34,9 +37,9 @@
 //! read. Without encryption, or with Weave Net in the cluster, frames follow the mesh's routes from
 //! neighbour to neighbour, and the relay's BPF programs rewrite the outer addresses.
 //!
-//! **Partial mesh.** In a large cluster only neighbours have lasting paths, and floods follow the
-//! mesh's trees. The next hop of any other peer is sleeve, which holds the first frames until the
-//! pair has a path. The pair gives that up when it is idle.
+//! **Partial mesh.** In a large cluster, only neighbours have permanent paths, and floods follow
+//! the mesh's trees. Frames for any other peer go to sleeve, which buffers the first ones until the
+//! two hosts have a path. That path is released again when it becomes idle.
 #![forbid(unsafe_code)]
 
 mod adjacency;

@@ -1,5 +1,5 @@
-//! Messages between weave peers about their paths (wire.md 14.4), in JSON. They travel on the
-//! pair's connection, and without one as gossip unicasts.
+//! JSON messages that weave peers exchange about their paths (wire.md 14.4). They are sent on the
+//! connection between the two peers, or as gossip unicasts if there is none.
 
 use std::net::SocketAddr;
 
@@ -20,15 +20,15 @@ const MAX_LEN: usize = 4096;
 pub enum PathMessage {
     /// Step of the key exchange.
     Flight(Flight),
-    /// Test whether the daemon answers, or the reply.
+    /// A probe that tests whether the daemon responds, or the reply to such a probe.
     Probe(Probe),
-    /// Step towards a direct path.
+    /// A step of hole punching, with the sender's candidate addresses.
     Candidates(PunchStep, PunchCandidates),
     /// The end that has dialled the connection needs a TCP stream for frames.
     StreamRequest,
     /// The other end accepts one stream with this ticket.
     StreamTicket(u64),
-    /// The sender has no use for the session.
+    /// The sender no longer needs the session, and offers to release it.
     Idle,
     /// The sender has no session, and wants none.
     Released,
@@ -53,7 +53,8 @@ impl PathMessage {
 pub enum PunchStep {
     /// The sender wants a direct path, and has sent nothing yet.
     Call,
-    /// The sender has opened its routers with packets that do not reach the receiver's.
+    /// The sender has opened ports in its own NAT routers, using packets whose TTL is too low to
+    /// reach the receiver's routers.
     Ready,
     /// The sender sends probes.
     Go,
@@ -62,7 +63,7 @@ pub enum PunchStep {
 /// The UDP addresses at which a host may be reached, and its kind of NAT.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PunchCandidates {
-    /// Its own addresses, then those at which its neighbours see it; the best first.
+    /// The host's own addresses, followed by those at which its neighbours see it, best first.
     pub addresses: Vec<SocketAddr>,
     pub nat: Nat,
 }

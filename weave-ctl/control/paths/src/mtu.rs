@@ -1,5 +1,5 @@
-//! Overlay MTU: that of this host's containers. It is chosen at the start, and no neighbour or path
-//! changes it.
+//! The overlay MTU, which is the MTU of this host's containers. It is chosen at startup, and does
+//! not change with neighbours or paths.
 
 use weave_common::{IPV6_MIN_MTU, OVERHEAD};
 
@@ -11,11 +11,11 @@ pub(crate) const WEAVE_NET_MTU: u32 = 1376;
 pub(crate) const ESP_OVERHEAD: u32 = 34;
 /// Minimum MTU, in bytes: every IPv4 host accepts packets of 576 bytes (RFC 791).
 pub(crate) const MIN_MTU: u32 = 576;
-/// MTU that Weave Net 2 without its fast path may leave on the bridge, in bytes. It stands for no
-/// limit.
+/// MTU that Weave Net 2 may leave on the bridge when its fast path is off, in bytes. The value
+/// means "no limit".
 const UNLIMITED: u32 = 65535;
 
-/// Overlay MTU with its reason.
+/// The overlay MTU, and the reason why it was chosen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mtu {
     /// MTU in bytes.
@@ -36,8 +36,8 @@ impl Mtu {
         }
     }
 
-    /// Returns the MTU that fits an underlay interface, given by its MTU in bytes and its name. It
-    /// always allows IPv6.
+    /// Returns the overlay MTU that fits an underlay interface, given as its MTU in bytes and its
+    /// name. The result is never below the minimum for IPv6.
     #[must_use]
     pub fn auto(underlay: Option<(u32, &str)>, headers: SleeveHeaders) -> Self {
         let (bytes, from) = match underlay {
@@ -51,8 +51,8 @@ impl Mtu {
         }
     }
 
-    /// Replaces an automatic MTU by the one that running containers have, in bytes, unless that is
-    /// of no use.
+    /// Replaces an automatic MTU with `in_use`, the MTU of the running containers in bytes. Ignores
+    /// a value that is too small for IPv6 or that means "no limit".
     pub fn keep(&mut self, in_use: u32) {
         if self.auto && in_use != self.bytes && (IPV6_MIN_MTU..UNLIMITED).contains(&in_use) {
             self.reason = format!(
@@ -63,8 +63,8 @@ impl Mtu {
         }
     }
 
-    /// Returns the MTU to assume for Weave Net 2, which announces none. `--mtu` must be the same on
-    /// all its hosts.
+    /// Returns the MTU to assume for Weave Net 2 peers, which don't announce theirs. Weave Net
+    /// requires the same `--mtu` on all hosts, so a fixed MTU applies to them too.
     pub(crate) fn of_weave_net(&self) -> u32 {
         if self.auto { WEAVE_NET_MTU } else { self.bytes }
     }
@@ -110,10 +110,18 @@ mod tests {
 
     use super::*;
 
+    fn auto(underlay: u32) -> Mtu {
+        Mtu::auto(Some((underlay, "eth0")), SleeveHeaders::default())
+    }
+
+    fn mtu(underlay: u32, ipv6: bool, sealed: bool) -> u32 {
+        overlay_mtu(underlay, SleeveHeaders { ipv6, sealed })
+    }
+
     #[test]
     fn an_automatic_mtu_allows_ipv6_and_yields_to_running_containers() {
-        let auto = |underlay| Mtu::auto(Some((underlay, "eth0")), SleeveHeaders::default());
         assert_eq!(auto(1280).bytes(), IPV6_MIN_MTU);
+
         for (mut mtu, in_use, chosen) in [
             (auto(9000), 1376, 1376),
             (auto(1400), 1416, 1416),
@@ -124,18 +132,19 @@ mod tests {
             mtu.keep(in_use);
             assert_eq!(mtu.bytes(), chosen);
         }
+
         assert_eq!(auto(9000).of_weave_net(), WEAVE_NET_MTU);
         assert_eq!(Mtu::fixed(8916).of_weave_net(), 8916);
     }
 
     #[test]
     fn the_overlay_mtu_leaves_room_for_the_outer_headers() {
-        let mtu = |underlay, ipv6, sealed| overlay_mtu(underlay, SleeveHeaders { ipv6, sealed });
         assert_eq!(mtu(1500, false, false), 1416);
         assert_eq!(mtu(1460, false, false), 1376, "Weave Net's default");
         assert_eq!(mtu(9000, false, false), 8916);
         assert_eq!(mtu(0, false, false), 0);
         assert!(mtu(1500, false, true) <= 1414, "wire.md 6.3");
+
         assert_eq!(mtu(1500, true, false), 1416, "the same over IPv6");
         assert!(mtu(1500, true, false) + OVERHEAD_IPV6 <= 1500);
         for sealed in [false, true] {

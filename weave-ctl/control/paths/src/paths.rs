@@ -1,12 +1,12 @@
-//! State machine of all peers. It passes each event to its [`WeavePeer`], or to the adapter for
-//! Weave Net, so that an event costs time for one peer only.
+//! `Paths`, the state machine for all peers. It passes each event to the affected [`WeavePeer`], or
+//! to the adapter for Weave Net, so the cost of an event does not grow with the number of peers.
 //!
 //! # States
 //! The forwarding tables are *current* or *stale*: events mark them as stale, and a flush computes
 //! them.
 //!
 //! # Invariants
-//! - The timer queue holds the next deadline of each peer.
+//! - The timer queue contains the next deadline of each peer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -54,15 +54,15 @@ pub struct Config {
     pub port: u16,
     /// Whether this host has a password or a key.
     pub is_encrypted: bool,
-    /// Subnets in which frames need no encryption all the same.
+    /// Subnets in which frames are sent unencrypted, even if `is_encrypted` is set.
     pub trusted_subnets: TrustedSubnets,
     /// Reason why this host has no fast path.
     pub no_fastdp: Option<Fallback>,
     pub has_sleeve: bool,
     /// Whether the processor has instructions for AES.
     pub has_aes: bool,
-    /// Whether the fast path is Open vSwitch, which leaves it to sleeve's threads to enforce the
-    /// MTU of a pair of hosts, and to check addresses.
+    /// Whether the fast path is Open vSwitch. In that case, sleeve's threads have to enforce the
+    /// MTU between two hosts and check addresses.
     pub is_open_vswitch: bool,
     /// Overlay MTU.
     pub mtu: Mtu,
@@ -109,19 +109,19 @@ pub struct Paths {
     timers: BTreeSet<(Now, PeerName)>,
     weave_net: WeaveNetAdapter,
     forwarding: Forwarding,
-    /// Connections to weave peers that cannot carry fragments.
+    /// Connections to weave peers without sleeve. Such peers cannot relay encrypted fragments.
     without_sleeve: BTreeSet<ConnId>,
     /// Whether the cluster has moved to host keys since the last flush.
     has_new_host_keys: bool,
-    /// Whether a peer has been evicted since then.
+    /// Whether a peer has been evicted since the last flush.
     has_evicted: bool,
-    /// Whether next hops that an earlier daemon has left must now belong to known peers.
+    /// Whether the next flush must drop the inherited next hops that don't belong to a known peer.
     distrusts_inherited: bool,
 }
 
 impl Paths {
-    /// Creates the paths of a host. `secrets` provides tokens and tickets. `discovery`: hole
-    /// punching is enabled.
+    /// Creates the state machine. `secrets` generates probe tokens and stream tickets, and
+    /// `discovery` enables hole punching.
     #[must_use]
     pub fn new(now: Now, mut config: Config, secrets: SecretSource, discovery: bool) -> Self {
         let gatherer = CandidateGatherer {
@@ -171,7 +171,7 @@ impl Paths {
             .or_else(|| self.peers.get(&peer)?.status(now, &self.host))
     }
 
-    /// Returns all paths to a peer. Weave Net has no such table.
+    /// Returns all paths to a peer. The list is empty for Weave Net peers.
     #[must_use]
     pub fn table(&self, peer: PeerName) -> Vec<PathEntry> {
         self.reachable(peer)
@@ -191,7 +191,8 @@ impl Paths {
         }
     }
 
-    /// Returns whether a peer has no path until the next frame, as the mesh is partial.
+    /// Returns whether a peer is idle, which in a partial mesh means that no path is set up until
+    /// there is a frame for it.
     #[must_use]
     pub fn is_idle(&self, mesh: &Mesh, peer: PeerName) -> bool {
         let has_session = self.peers.get(&peer).is_some_and(|peer| peer.has_session());
@@ -220,19 +221,21 @@ impl Paths {
         self.host.gatherer.translated().collect()
     }
 
-    /// Returns whether a neighbour cannot carry fragments, and so needs relays that decrypt.
+    /// Returns whether any neighbour is unable to relay encrypted fragments. Relays then have to
+    /// decrypt frames and forward them hop by hop.
     #[must_use]
     pub fn has_older_neighbour(&self) -> bool {
         !self.weave_net.is_empty() || !self.without_sleeve.is_empty()
     }
 
-    /// Returns whether frames for peers without a connection go in their own sessions.
+    /// Returns whether frames for peers without a connection are encrypted end to end.
     #[must_use]
     pub fn is_end_to_end(&self) -> bool {
         self.host.is_end_to_end
     }
 
-    /// Sets whether all hosts can carry fragments.
+    /// Enables or disables end-to-end sessions. `is_possible` says whether all hosts can relay
+    /// encrypted fragments.
     pub fn set_end_to_end(&mut self, is_possible: bool) {
         let is_end_to_end =
             is_possible && self.host.config.is_encrypted && self.host.config.has_sleeve;
@@ -278,7 +281,8 @@ impl Paths {
         let theirs = peer::announced(&self.host, &new);
         self.host.is_stale = true;
 
-        // The peer may have been launched again with other trusted subnets.
+        // Drop the old next hops to this peer if their encryption differs from the new
+        // connection's. The peer may have been relaunched with different trusted subnets.
         let vxlan = SocketAddr::new(new.remote.ip(), theirs.port.wrapping_add(1));
         self.forwarding.forget_next_hops(|hop| {
             SocketAddr::new(ip_addr(hop.remote_ip), hop.port) == vxlan
@@ -332,9 +336,9 @@ impl Paths {
         }
     }
 
-    /// Keeps nothing for a peer that must not return, once its connection has been removed.
-    /// `addresses` are those that it is known to have had, by which the next hops of an earlier
-    /// daemon are recognised.
+    /// Removes all state for a peer that is banned from the cluster. Call this after removing its
+    /// connection. `addresses` are the peer's known addresses, which identify the next hops
+    /// inherited from an earlier daemon.
     pub fn evict(&mut self, peer: PeerName, addresses: &[SocketAddr]) {
         self.forwarding.forget_next_hops(|hop| {
             addresses
@@ -347,15 +351,15 @@ impl Paths {
         self.has_evicted = true;
     }
 
-    /// Keeps only those next hops of an earlier daemon whose peers this one knows. Any other may
-    /// belong to a peer that was evicted after that daemon's end, whose address need not have been
-    /// saved.
+    /// Drops the next hops inherited from an earlier daemon, unless they lead to a known peer. The
+    /// rest might belong to a peer that was evicted after that daemon stopped, and whose address
+    /// was never saved.
     pub fn distrust_inherited(&mut self) {
         self.distrusts_inherited = true;
         self.host.is_stale = true;
     }
 
-    /// Has a partial mesh connect to a peer, and keep the connection for a few minutes.
+    /// In a partial mesh, requests a connection to a peer and keeps it open for a few minutes.
     pub fn require_connection(&mut self, now: Now, mesh: &Mesh, peer: PeerName) {
         if mesh.is_partial() && mesh.connection_to(peer).is_none() {
             self.host.demand.require_connection(now, peer);
@@ -448,8 +452,9 @@ impl Paths {
                 .iter()
                 .any(|address| config.trusted_subnets.contains(address.ip()));
         if may_be_plain && mesh.connection_to(name).is_some() {
-            // Floods would keep every connection of their tree. If this one is closed, the next
-            // frame has it dialled again.
+            // Don't record demand for this peer, or flooded frames would keep every connection of
+            // their broadcast tree open. If the connection is closed, the next frame causes it to
+            // be dialled again.
             return;
         }
 
@@ -577,8 +582,8 @@ impl Paths {
         }
     }
 
-    /// Asks neighbours for this host's public address. Behind a cloud's 1:1 NAT they see it only at
-    /// their own public ones.
+    /// Probes the public addresses of some neighbours, to learn this host's own public address.
+    /// Behind a cloud's 1:1 NAT, only packets sent to a public address reveal it.
     fn seek_public_address(&mut self, now: Now, mesh: &Mesh) {
         let observers: Vec<_> = self
             .peers
@@ -598,8 +603,8 @@ impl Paths {
         }
     }
 
-    /// Collects how the neighbours see this host. A new public address ends the pauses of hole
-    /// punching.
+    /// Collects the addresses at which neighbours see this host. If a new public address appears,
+    /// hole punching resumes for all peers.
     fn gather_addresses(&mut self, now: Now, mesh: &Mesh) {
         let gatherer = &mut self.host.gatherer;
         let before: BTreeSet<_> = gatherer.translated().map(|mapped| mapped.ip()).collect();
@@ -623,7 +628,7 @@ impl Paths {
         self.host.is_end_to_end && mesh.unicast_next_hop(peer).is_some()
     }
 
-    /// Gives a session to each peer that the mesh reaches and that needs one, and ends those of
+    /// Creates state for each routed peer that needs a session, and ends the sessions of
     /// unreachable peers.
     fn follow_topology(&mut self, now: Now, mesh: &Mesh) {
         if self.host.is_end_to_end {
@@ -676,7 +681,7 @@ impl Paths {
         peer.close(&mut self.host);
     }
 
-    /// Passes an event to a peer, if that exists, and lets it act.
+    /// Passes an event to a peer, if it exists, then advances the peer and updates its timer.
     fn drive(
         &mut self,
         now: Now,

@@ -1,8 +1,8 @@
-//! The choice among working paths (docs/reference/underlays.md). Pure.
+//! Chooses among the working paths to a peer (docs/reference/underlays.md). No I/O.
 //!
-//! The order of the transports decides, unless measurements show that another route is clearly
-//! better. Noise must not move traffic, so the challenger is judged by its typical figures and the
-//! incumbent by its best, and each such move doubles the pause before the next.
+//! `PathChoice` normally picks the most preferred transport, unless measurements show that another
+//! route is clearly better. To keep noise from moving traffic, a challenger's typical figures are
+//! compared with the current path's best. Each such switch doubles the pause before the next one.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -12,15 +12,17 @@ use weave_types::Now;
 use crate::prober::PathId;
 use crate::prober::quality::{MIN_OUTCOMES, PathQuality};
 
-/// Gain in round trip below which a change of route is not worth while.
+/// Minimum gain in round-trip time that justifies a change of route.
 pub(crate) const MARGIN: Duration = Duration::from_millis(5);
-/// The same for a change to a lesser transport, which costs processor time or a third host.
+/// Minimum gain that justifies switching to a less preferred transport, which costs processor time
+/// or involves a third host.
 const DOWNGRADE_MARGIN: Duration = Duration::from_millis(30);
-/// Round trip that weighs as much as a loss of one per cent.
+/// Cost of one per cent of packet loss, expressed as additional round-trip time.
 pub(crate) const LOSS_WEIGHT: Duration = Duration::from_millis(20);
-/// First and longest pause after a change of path that was based on measurements.
-const MIN_HOLD: Duration = Duration::from_secs(10);
-const MAX_HOLD: Duration = Duration::from_secs(600);
+/// Initial pause after a change of path that was based on measurements.
+const MIN_PAUSE: Duration = Duration::from_secs(10);
+/// Limit up to which that pause doubles.
+const MAX_PAUSE: Duration = Duration::from_secs(600);
 
 /// Path that may be chosen.
 #[derive(Debug, Clone, Copy)]
@@ -80,8 +82,8 @@ pub(crate) struct PathChoice {
     current: Option<PathId>,
     /// Whether measurements have overruled the order of the transports.
     is_overruled: bool,
-    held_until: Now,
-    hold: Duration,
+    paused_until: Now,
+    pause: Duration,
 }
 
 impl PathChoice {
@@ -107,7 +109,7 @@ impl PathChoice {
                 break;
             }
 
-            if is_same_route || now < self.held_until {
+            if is_same_route || now < self.paused_until {
                 continue;
             }
             if challenger.is_clearly_better_than(incumbent)
@@ -117,7 +119,7 @@ impl PathChoice {
                     .iter()
                     .any(|other| other.is_preferred_to(challenger));
                 self.current = Some(challenger.id);
-                self.start_hold(now);
+                self.start_pause(now);
                 break;
             }
         }
@@ -125,12 +127,12 @@ impl PathChoice {
         self.current
     }
 
-    fn start_hold(&mut self, now: Now) {
-        if now > self.held_until + MAX_HOLD {
-            self.hold = Duration::ZERO;
+    fn start_pause(&mut self, now: Now) {
+        if now > self.paused_until + MAX_PAUSE {
+            self.pause = Duration::ZERO;
         }
-        self.hold = (2 * self.hold).clamp(MIN_HOLD, MAX_HOLD);
-        self.held_until = now + self.hold;
+        self.pause = (2 * self.pause).clamp(MIN_PAUSE, MAX_PAUSE);
+        self.paused_until = now + self.pause;
     }
 }
 
@@ -174,12 +176,14 @@ mod tests {
             &measured(100, 1500),
             &measured(0, 1),
         );
+
         assert_eq!(chosen, Some(PREFERRED));
     }
 
     #[test]
     fn a_route_that_was_left_needs_fresh_measurements_and_a_pause() {
         let choice = &mut PathChoice::default();
+
         assert_eq!(
             rank(choice, 8, &measured(0, 200), &measured(0, 10)),
             Some(OTHER)

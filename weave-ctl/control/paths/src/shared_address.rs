@@ -1,5 +1,6 @@
-//! Neighbours that share an address, as behind NAT. A VXLAN packet shows only the address of the
-//! neighbour that sent it, unless it arrives in an ESP tunnel with a slot.
+//! Handles neighbours that share an IP address, such as behind NAT. The sender of a VXLAN packet
+//! can only be identified by its address, unless the packet arrives in an ESP tunnel with its own
+//! slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,8 +8,9 @@ use weave_common::{Ipv6, NextHop};
 
 use crate::forwarding::ForwardingTables;
 
-/// Attributes the packets from each address to the neighbour whose fast path is in use. If there
-/// are several, which needs a port for each, one of them stands for all.
+/// Attributes the packets from each address to the neighbour whose fast path is in use. If several
+/// neighbours use the fast path at one address (on different ports), all packets are attributed to
+/// one of them.
 pub(crate) fn tell_apart(tables: &mut ForwardingTables) {
     let mut at_address = BTreeMap::<Ipv6, BTreeSet<u32>>::new();
     for hop in tables.peers.values().filter(|hop| is_by_address(hop)) {

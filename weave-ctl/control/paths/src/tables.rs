@@ -38,8 +38,8 @@ impl TableSources<'_> {
             .filter(|peer| peer.name != own)
             .filter_map(|peer| Some((peer.name, mesh.short_id_of(peer.name)?)));
 
-        // The record of an orphan still lists a connection to this host that has ended. Most likely
-        // its daemon is dead, while its kernel still forwards.
+        // An orphan is a peer whose topology record still lists a connection to this host, although
+        // that has ended. Most likely its daemon is dead, while its kernel still forwards.
         let orphans = mesh.peers().filter(|peer| {
             peer.is_established_with(own) && mesh.connection_to(peer.name).is_none()
         });
@@ -70,15 +70,16 @@ impl TableSources<'_> {
             if !mesh.is_partial() {
                 self.flood_directly(&mut view);
             }
-            // Each peer is a next hop of its own, so that no host passes on a unicast that it can
-            // read.
+            // Make each peer its own next hop, so that no other host forwards a unicast frame that
+            // it could read.
             for (to, via) in &mut view.routes {
                 *via = *to;
             }
         }
 
         if mesh.is_partial() && self.host.config.has_sleeve {
-            // The mesh's routes include a new connection only after both ends have gossiped it.
+            // Use new connections right away. The mesh's routes only include them after both ends
+            // have gossiped them.
             for peer in view.overlays.keys() {
                 view.routes.insert(*peer, *peer);
             }
@@ -88,8 +89,8 @@ impl TableSources<'_> {
         view
     }
 
-    /// Returns the peers that have no path yet, and those whose frames a neighbour would relay
-    /// without need.
+    /// Returns the peers whose path is opened on the first frame: those without a path, and those
+    /// whose frames would otherwise be relayed needlessly.
     fn on_demand(&self, view: &ForwardingView) -> BTreeSet<PeerName> {
         let mut peers = BTreeSet::new();
         for (to, via) in &view.routes {
@@ -101,7 +102,8 @@ impl TableSources<'_> {
         peers
     }
 
-    /// Has each host send its floods to all peers itself, so that relays cannot read them.
+    /// Rewrites the broadcast trees so that each host sends its floods directly to all peers, and
+    /// relays cannot read them.
     fn flood_directly(&self, view: &mut ForwardingView) {
         let mut reached: Vec<_> = view
             .routes
@@ -123,8 +125,8 @@ impl TableSources<'_> {
         }
     }
 
-    /// Returns the session in which fragments for a peer leave: that of its selected path, or else
-    /// of the mesh's route.
+    /// Returns the session in which to send fragments for a peer. This is the first hop of its
+    /// selected path, or else the next hop of the mesh's route.
     fn session_towards(&self, peer: PeerName) -> Option<SessionId> {
         let selected = self
             .adjacencies

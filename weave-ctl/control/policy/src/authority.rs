@@ -1,5 +1,5 @@
-//! Authority over records in a cluster with host keys (wire.md 13.6): admins publish documents, and
-//! each member the labels of its own containers.
+//! Decides who may publish which policy records in a cluster with host keys (wire.md 13.6). Admins
+//! publish documents, and each member publishes the labels of its own containers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,7 +25,8 @@ impl CheckedRecord {
         let is_origin = host.name == self.record.origin;
         match self.document_id() {
             Some(_) => is_origin && roster.is_by_admin(*key, self.digest()),
-            // An admin withdraws the labels of a host that has left.
+            // Labels must be signed by their own host, except that an admin may withdraw the labels
+            // of a host that has left.
             None => {
                 (is_origin && host.is_member())
                     || (!self.describes_host() && roster.is_by_admin(*key, self.digest()))
@@ -45,7 +46,7 @@ impl CheckedRecord {
 }
 
 impl PolicyRecords {
-    /// Returns the roster, if it decides whose records count.
+    /// Returns the roster if the cluster is locked. Records then need an authorised signature.
     #[must_use]
     pub fn locked(&self) -> Option<&Roster> {
         let credentials = self.credentials.as_ref()?;
@@ -66,7 +67,8 @@ impl PolicyRecords {
 
     pub(crate) fn is_authorised(&self, entry: &CheckedRecord) -> bool {
         self.locked().is_none_or(|roster| {
-            // A revoked host goes on enforcing the policies between its own containers.
+            // Always accept this host's own labels, so that it still enforces policies between its
+            // own containers after it has been revoked.
             let own_key = self.own_key();
             let is_document = entry.document_id().is_some();
             let is_own_labels =
@@ -79,8 +81,9 @@ impl PolicyRecords {
         })
     }
 
-    /// Returns the records of one document, without those of files on hosts that can no longer
-    /// change them, once an admin has published a later one.
+    /// Returns the records of one document, leaving out orphans. An orphan is a record whose signer
+    /// is not an admin (any more) and so cannot update it, once an admin has published a later
+    /// version.
     pub(crate) fn without_orphans<'a>(
         &'a self,
         keys: impl IntoIterator<Item = &'a u64>,
@@ -100,14 +103,14 @@ impl PolicyRecords {
         entries
     }
 
-    /// Follows a change of the roster, and removes the records that no longer count. Returns
-    /// whether other hosts may have records that this one lacks now: those that the removed ones
-    /// had replaced, and those that were refused.
+    /// Applies a change to the roster, and removes the records that are no longer authorised.
+    /// Returns whether this host may now be missing records that other hosts have, either because
+    /// the removed records had replaced them or because it refused them earlier.
     pub fn set_credentials(&mut self, credentials: Arc<Credentials>) -> bool {
         self.credentials = Some(Arc::clone(&credentials));
 
-        // Contested documents stay. Otherwise a revoked admin could revoke the other admin in turn,
-        // void its policies, and so open the cluster.
+        // Keep documents whose signer's status is contested. Otherwise a revoked admin could revoke
+        // the other admin in return, invalidating that admin's policies and opening the cluster.
         let void: Vec<_> = self
             .entries
             .values()
@@ -116,7 +119,8 @@ impl PolicyRecords {
             .collect();
 
         for key in &void {
-            // The creator of a cluster keeps the policies that it had before.
+            // When this host has just created the cluster, sign its existing policies again so that
+            // they stay in force.
             let unsigned = self.entries.get(key).filter(|entry| {
                 entry.document_id().is_some() && credentials.roster.hosts().len() == 1
             });
@@ -139,7 +143,8 @@ impl PolicyRecords {
         std::mem::take(&mut self.has_refused) || !void.is_empty()
     }
 
-    /// Returns the documents and deletions that a key has signed, for its revocation to keep.
+    /// Returns the documents and deletions that `key` has signed, so that a revocation of the key
+    /// can list them as still valid.
     #[must_use]
     pub fn signed_by(&self, key: PublicKey) -> BTreeSet<Digest> {
         self.entries
@@ -149,7 +154,8 @@ impl PolicyRecords {
             .collect()
     }
 
-    /// Returns the records that would not count with host keys, for the lock to keep.
+    /// Returns the records without an authorised signature, so that locking the cluster can list
+    /// them as still valid.
     #[must_use]
     pub fn unauthorised(&self, roster: &Roster) -> BTreeSet<Digest> {
         self.entries

@@ -12,7 +12,7 @@ use weave_types::ipv6_range::Ipv6Range;
 pub struct AddressBlock {
     /// First address.
     pub start: u128,
-    /// Prefix length in bits, 96 more than usual for IPv4.
+    /// Prefix length in bits. For an IPv4 block, this is 96 plus the IPv4 prefix length.
     pub len: u8,
 }
 
@@ -55,7 +55,8 @@ impl AddressBlock {
         self.len <= inner.len && inner.widen(self.len) == self && self.is_ipv4() == inner.is_ipv4()
     }
 
-    /// Returns the IPv6 addresses that the block's addresses imply.
+    /// Returns the IPv6 blocks that correspond to this IPv4 block. Each container's IPv6 address is
+    /// derived from its IPv4 address.
     pub(crate) fn implied(self, range: Ipv6Range) -> impl Iterator<Item = Self> {
         range.segments().filter_map(move |(segment, first)| {
             let all = Self::from(IpNetwork::from(segment));

@@ -1,9 +1,9 @@
 //! Policy compiler: translates a snapshot of policies and containers ([`World`]) into the contents
 //! of the BPF maps.
 //!
-//! Addresses that no rule tells apart share an identity, and containers that the same documents
-//! select share a rule set. The order of rules is resolved here, so that the kernel needs at most
-//! two look-ups however many rules there are.
+//! Addresses that all rules treat alike share an *identity*, and containers that are selected by
+//! the same documents share a *rule set*. `PolicyCompiler` resolves the order of the rules in
+//! advance, so the kernel needs at most two lookups however many rules there are.
 
 mod identities;
 mod numbering;
@@ -46,12 +46,14 @@ pub struct PolicyTables {
 pub type AddressChanges = Vec<(AddressBlock, Option<AddressIdentity>)>;
 type Verdicts = BTreeMap<PortPrefix, Verdict>;
 
-/// Maximum number of entries of one rule set, which bounds the time that a tenant's policies can
-/// take.
+/// Maximum number of map entries for one rule set. It limits the time spent compiling one tenant's
+/// policies.
 pub const MAX_SET_ENTRIES: usize = MAX_RULES as usize / 4;
-/// Maximum number of entries of all rule sets. The rest is for those that are closed.
+/// Maximum number of map entries for all rule sets together. The rest of the map is reserved for
+/// the deny-all entries of rule sets that don't fit.
 const MAX_ENTRIES: usize = MAX_RULES as usize - 2 * MAX_SOURCES as usize;
-/// Maximum number of address blocks in all rules. The rest is for containers and nodes.
+/// Maximum number of address blocks in all rules. The rest of the address map is reserved for
+/// containers and nodes.
 const MAX_BLOCKS: usize = MAX_ADDRESSES as usize / 2;
 
 /// Ports with a common verdict for one rule set and identity.
@@ -64,7 +66,7 @@ pub struct PortPrefix {
     pub bits: u8,
 }
 
-/// Rule as counters and logs name it.
+/// Identifies a rule in counters and logs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RuleName {
     pub document: DocumentId,
@@ -88,9 +90,9 @@ pub struct PolicyCompiler {
 }
 
 impl PolicyCompiler {
-    /// Returns what has to change in the `tables` of the latest compilation, which were compiled
-    /// from `earlier`. Returns `None` unless only containers of other hosts have come, gone or
-    /// changed, and each of them falls under an existing identity.
+    /// Returns an incremental update for `tables`, which the latest compilation produced from
+    /// `earlier`. Returns `None` if a full compilation is needed. An update is only possible if
+    /// nothing but remote containers has changed, and each of them fits an existing identity.
     #[must_use]
     pub fn changes(
         &self,
@@ -129,46 +131,14 @@ impl PolicyCompiler {
         Some((remote.addresses, Some(AddressIdentity { identity, owner })))
     }
 
-    /// Translates a world. If the rules do not fit into the maps, the largest rule sets are closed.
+    /// Compiles a snapshot into tables. If the rules do not fit into the maps, the largest rule
+    /// sets are replaced by ones that deny everything.
     pub fn compile(&mut self, world: &World) -> PolicyTables {
         self.identities.begin_round();
         self.rule_sets.begin_round();
 
         let mut tables = PolicyTables::default();
-        let mut sets = BTreeMap::new();
-        let mut by_labels = HashMap::new();
-        for (ifindex, port) in &world.ports {
-            let Some(workload) = port.workload.as_deref() else {
-                continue;
-            };
-
-            let key = (
-                &workload.namespace,
-                &workload.labels,
-                &workload.ports,
-                &workload.inherited,
-                &workload.egress,
-                world
-                    .quarantines_of(workload)
-                    .next()
-                    .map(|document| &document.id),
-            );
-            let rule_sets = *by_labels.entry(key).or_insert_with(|| {
-                Direction::BOTH.map(|direction| {
-                    self.number(RuleSet::new(world, workload, direction), &mut sets)
-                })
-            });
-
-            let rules = PortRules {
-                rule_sets,
-                netns_id: port.netns_id.unwrap_or(-1),
-                grace_until_s: 0,
-                is_secondary: port.secondary.is_some().into(),
-                is_sandbox: workload.egress.is_some().into(),
-            };
-            tables.ports.insert(*ifindex, rules);
-        }
-
+        let sets = self.assign_rule_sets(world, &mut tables);
         if sets.is_empty() {
             return tables;
         }
@@ -222,6 +192,50 @@ impl PolicyCompiler {
         tables
     }
 
+    /// Adds each labelled port to `tables`, with the numbers of its rule sets. Returns those rule
+    /// sets by number.
+    fn assign_rule_sets<'a>(
+        &mut self,
+        world: &'a World,
+        tables: &mut PolicyTables,
+    ) -> BTreeMap<u32, RuleSet<'a>> {
+        let mut sets = BTreeMap::new();
+        let mut by_labels = HashMap::new();
+        for (ifindex, port) in &world.ports {
+            let Some(workload) = port.workload.as_deref() else {
+                continue;
+            };
+
+            let key = (
+                &workload.namespace,
+                &workload.labels,
+                &workload.ports,
+                &workload.inherited,
+                &workload.egress,
+                world
+                    .quarantines_of(workload)
+                    .next()
+                    .map(|document| &document.id),
+            );
+            let rule_sets = *by_labels.entry(key).or_insert_with(|| {
+                Direction::BOTH.map(|direction| {
+                    self.number(RuleSet::new(world, workload, direction), &mut sets)
+                })
+            });
+
+            let rules = PortRules {
+                rule_sets,
+                netns_id: port.netns_id.unwrap_or(-1),
+                grace_until_s: 0,
+                is_secondary: port.secondary.is_some().into(),
+                is_sandbox: workload.egress.is_some().into(),
+            };
+            tables.ports.insert(*ifindex, rules);
+        }
+
+        sets
+    }
+
     /// Returns the number of a rule set, and adds it to `sets` if it is new.
     fn number<'a>(&mut self, set: RuleSet<'a>, sets: &mut BTreeMap<u32, RuleSet<'a>>) -> u32 {
         if set.rules.is_empty() {
@@ -234,8 +248,8 @@ impl PolicyCompiler {
 }
 
 impl PolicyTables {
-    /// Returns the verdicts that differ from those of the tables once `names` have led a container
-    /// to an address. Each has its first port and the length of its prefix, as in [`PortPrefix`].
+    /// Returns the extra verdicts that apply after a container has resolved the domain `names` to
+    /// `address`. Each comes with its first port and prefix length, as in [`PortPrefix`].
     #[must_use]
     pub fn named_verdicts(
         &self,
@@ -289,47 +303,31 @@ impl PolicyTables {
         set: &RuleSet<'a>,
         identities: &mut Identities<'a>,
     ) -> Result<Verdicts, TooLarge> {
-        let mut verdicts = Verdicts::new();
         let numbers: Vec<u32> = set
             .rules
             .iter()
             .map(|placed| self.name_rule(placed))
             .collect();
-
-        let mut add = |identity, ports: Range<u32>, decision: Decision| {
-            let verdict = decision.verdict(|position| numbers[position]);
-            for (first, bits) in ranges::prefixes(ports) {
-                let prefix = PortPrefix {
-                    rule_set,
-                    identity,
-                    first,
-                    bits,
-                };
-                verdicts.insert(prefix, verdict);
-            }
-            (verdicts.len() <= MAX_SET_ENTRIES)
-                .then_some(())
-                .ok_or(TooLarge)
-        };
-
-        let positions_where = |wanted: fn(&PlacedRule<'_>) -> bool| {
-            (0..set.rules.len()).filter(move |at| wanted(&set.rules[*at]))
+        let mut output = SetVerdicts {
+            rule_set,
+            numbers,
+            verdicts: Verdicts::new(),
         };
 
         let outside = RemoteEnd::outside(AddressBlock::IPV6);
         // If a frame's addresses or ports cannot be read, every rule that denies is assumed to
         // match it.
-        let denying = positions_where(|placed| placed.rule.action == PolicyAction::Deny);
+        let denying = positions_where(set, |placed| placed.rule.action == PolicyAction::Deny);
         let unreadable = set.first_match(denying, &outside, ALL_PORTS.start);
-        add(AddressIdentity::UNREADABLE, ALL_PORTS, unreadable)?;
+        output.add(AddressIdentity::UNREADABLE, ALL_PORTS, unreadable)?;
 
         let for_anyone: Vec<usize> =
-            positions_where(|placed| placed.rule.peers.is_empty()).collect();
+            positions_where(set, |placed| placed.rule.peers.is_empty()).collect();
         let anyone = PortDecisions::new(set, &outside, for_anyone.iter().copied());
         let otherwise = anyone.at(ALL_PORTS.start);
-        add(AddressIdentity::ANYONE, ALL_PORTS, otherwise)?;
+        output.add(AddressIdentity::ANYONE, ALL_PORTS, otherwise)?;
         for (ports, decision) in anyone.differences(&PortDecisions::uniform(otherwise)) {
-            add(AddressIdentity::ANYONE, ports, decision)?;
+            output.add(AddressIdentity::ANYONE, ports, decision)?;
         }
 
         let mut named = BTreeMap::new();
@@ -338,29 +336,29 @@ impl PolicyTables {
             let decisions =
                 PortDecisions::new(set, &identities.representatives[&identity], matching);
             for (ports, decision) in decisions.differences(&anyone) {
-                add(identity, ports, decision)?;
+                output.add(identity, ports, decision)?;
             }
             named.insert(identity, decisions);
         }
 
         if set.direction != Direction::Egress {
-            return Ok(verdicts);
+            return Ok(output.verdicts);
         }
 
-        // A flooded frame reaches every container, so it is denied where the rules single out any
-        // of them.
+        // A flooded frame reaches every container, so deny it on any port where a rule explicitly
+        // denies one of them.
         for identity in identities.known.iter() {
             let is_excepted = is_excepted(set, identities.representatives[identity].addresses);
             for (ports, decision) in named.get(identity).unwrap_or(&anyone).ranges() {
                 if let Decision::Denied(position) = decision
                     && (is_excepted || set.rules[position].rule.tier != Tier::Isolation)
                 {
-                    add(AddressIdentity::EVERYONE, ports, decision)?;
+                    output.add(AddressIdentity::EVERYONE, ports, decision)?;
                 }
             }
         }
 
-        Ok(verdicts)
+        Ok(output.verdicts)
     }
 
     /// Adds a rule to [`Self::rules`], and returns its number.
@@ -370,7 +368,7 @@ impl PolicyTables {
         number
     }
 
-    /// Returns number and name of a rule. The number follows from the name, so that counters
+    /// Returns the number and name of a rule. The number is a hash of the name, so that counters
     /// survive a restart.
     fn number_of(&self, placed: &PlacedRule<'_>) -> (u32, RuleName) {
         let name = RuleName {
@@ -391,6 +389,48 @@ impl PolicyTables {
             }
         }
     }
+}
+
+/// Collects the map entries of one rule set.
+struct SetVerdicts {
+    rule_set: u32,
+    /// Number of each rule, by its position in the set.
+    numbers: Vec<u32>,
+    verdicts: Verdicts,
+}
+
+impl SetVerdicts {
+    /// Adds the entries for a range of ports. Fails if the rule set now has too many entries.
+    fn add(
+        &mut self,
+        identity: u32,
+        ports: Range<u32>,
+        decision: Decision,
+    ) -> Result<(), TooLarge> {
+        let verdict = decision.verdict(|position| self.numbers[position]);
+        for (first, bits) in ranges::prefixes(ports) {
+            let prefix = PortPrefix {
+                rule_set: self.rule_set,
+                identity,
+                first,
+                bits,
+            };
+            self.verdicts.insert(prefix, verdict);
+        }
+
+        if self.verdicts.len() > MAX_SET_ENTRIES {
+            return Err(TooLarge);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the positions of the rules in `set` for which `wanted` is true.
+fn positions_where(
+    set: &RuleSet<'_>,
+    wanted: fn(&PlacedRule<'_>) -> bool,
+) -> impl Iterator<Item = usize> + Clone {
+    (0..set.rules.len()).filter(move |at| wanted(&set.rules[*at]))
 }
 
 /// Returns whether the `except` of any rule contains these addresses.

@@ -1,4 +1,8 @@
-//! Policy documents after parsing. NetworkPolicy and ClusterNetworkPolicy share one form.
+//! Policy documents after parsing.
+//!
+//! A `Document` is identified by its `DocumentId`. NetworkPolicy and ClusterNetworkPolicy are both
+//! converted to one `Policy` type, which selects containers and lists their `Rule`s for each
+//! direction.
 
 use std::fmt::{self, Display};
 use std::ops::RangeInclusive;
@@ -13,7 +17,7 @@ use crate::workload::{Labels, protocol_name};
 
 /// Annotation that puts a document into audit mode if its value is `"true"`.
 pub(crate) const AUDIT_ANNOTATION: &str = "weave.works/audit";
-/// Label that each namespace has, with its name.
+/// Label that every namespace has automatically. Its value is the namespace's name.
 pub(crate) const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
 /// Type of a document.
@@ -28,7 +32,7 @@ pub enum DocumentKind {
     Label,
 }
 
-/// Name under which a document replaces earlier ones.
+/// Unique name of a document. A new document replaces an earlier one with the same ID.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DocumentId {
     pub kind: DocumentKind,
@@ -66,7 +70,7 @@ pub struct Document {
     pub id: DocumentId,
     /// Denials are reported, but not enforced.
     pub is_audit: bool,
-    /// Source without the metadata that has no meaning here, for gossip and the disk.
+    /// The original document without irrelevant metadata. This is what is gossiped and saved.
     pub(crate) source: Value,
     /// Labels of a Namespace.
     pub(crate) labels: Labels,
@@ -75,13 +79,14 @@ pub struct Document {
 }
 
 impl Document {
-    /// Returns whether the document has rules, as all but a Namespace have.
+    /// Returns whether the document has rules, which is true for every kind except Namespace.
     #[must_use]
     pub fn is_policy(&self) -> bool {
         self.policy.is_some()
     }
 
-    /// Returns a document for containers that the caller chooses.
+    /// Creates a document that weave generates itself. Its selector is empty, because the caller
+    /// decides which containers it applies to.
     pub(crate) fn generated(kind: DocumentKind, name: String, rules: [Vec<Rule>; 2]) -> Self {
         let subject = PodSelector {
             namespaces: Selector::default(),
@@ -105,8 +110,9 @@ impl Document {
         }
     }
 
-    /// Returns a copy whose `Deny` rules also cover the addresses that `implied` derives from their
-    /// blocks, or `None` if that adds nothing.
+    /// Returns a copy in which each `Deny` rule also covers the blocks that `implied` derives from
+    /// its address blocks, such as their IPv6 equivalents. Returns `None` if that would add
+    /// nothing.
     pub(crate) fn denying_implied(
         &self,
         implied: &impl Fn(AddressBlock) -> Vec<AddressBlock>,
@@ -162,7 +168,7 @@ pub(crate) struct Rule {
     pub(crate) action: PolicyAction,
     /// Name in a ClusterNetworkPolicy; may be empty.
     pub(crate) name: String,
-    /// Other ends to which the rule applies; empty for all.
+    /// Remote ends that the rule matches. Empty means all.
     pub(crate) peers: Vec<RulePeer>,
     /// Destination ports to which the rule applies; empty for all ports of all protocols.
     pub(crate) ports: Vec<RulePorts>,
@@ -194,7 +200,7 @@ pub(crate) struct PodSelector {
     pub(crate) labels: Selector,
 }
 
-/// Other ends of connections.
+/// A set of remote ends that a rule matches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum RulePeer {
     Pods(PodSelector),

@@ -1,5 +1,8 @@
-//! Egress rules by domain name (control.md 6.10). Such a rule matches the addresses to which the
-//! container itself has resolved one of its names.
+//! Egress rules by domain name (control.md 6.10).
+//!
+//! Such a rule matches the addresses that WeaveDNS has returned to the container itself for a
+//! matching name. `DomainPattern` is a name in a rule, and `NameRules` collects one container's
+//! patterns for the DNS server.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,7 +32,7 @@ impl FromStr for DomainPattern {
 
     fn from_str(text: &str) -> Result<Self, PolicyError> {
         let name = text.strip_prefix("*.").unwrap_or(text);
-        // A mistyped address or port must not pass for a name.
+        // Reject names that end in a number, which are most likely mistyped addresses or ports.
         let last_label = name
             .trim_end_matches('.')
             .rsplit('.')
@@ -45,7 +48,8 @@ impl FromStr for DomainPattern {
 }
 
 impl DomainPattern {
-    /// Returns whether the pattern stands for a name, which is in lower case and has no final dot.
+    /// Returns whether the pattern matches `name`, which must be in lower case and without a
+    /// trailing dot.
     #[must_use]
     pub fn matches(&self, name: &str) -> bool {
         match self.0.strip_prefix("*.") {
@@ -67,27 +71,28 @@ pub struct NameResolution {
     pub address: IpAddr,
     /// Name that the container has asked for, in lower case and without a final dot.
     pub name: String,
-    /// Whether the name is one of the cluster, as opposed to one from an upstream server.
+    /// Whether the name belongs to the cluster, as opposed to coming from an upstream server.
     pub is_local: bool,
 }
 
 /// Names in the egress rules of one container.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct NameRules {
-    /// Names in its label `weave.egress`, if it has that.
+    /// Names in the container's `weave.egress` label; `None` if it has no such label.
     listed: Option<Vec<DomainPattern>>,
     /// Names in the label and in all documents.
     named: Vec<DomainPattern>,
     denial: Option<DnsDenial>,
 }
 
-/// Rule of the tier `Admin` that denies a container's queries. Those to [`EMBEDDED_DNS`] pass no
-/// port, so WeaveDNS applies it.
+/// An `Admin` rule that denies a container's DNS queries. Queries to [`EMBEDDED_DNS`] don't pass
+/// through the container's port, so WeaveDNS has to enforce the rule itself.
 #[derive(Debug, PartialEq, Eq)]
 struct DnsDenial {
     /// Description of the rule, for people.
     rule: String,
-    /// Names that earlier rules accept, which would be useless without a lookup.
+    /// Names that earlier rules accept. They may still be resolved, because those rules would be
+    /// useless otherwise.
     except: Vec<DomainPattern>,
 }
 
@@ -110,7 +115,7 @@ impl DnsDenial {
         }
     }
 
-    /// Returns the denial if it holds at all addresses of WeaveDNS.
+    /// Returns the rule that denies DNS queries, if they are denied at every address of WeaveDNS.
     fn find(set: &RuleSet<'_>) -> Option<Self> {
         let position = Self::position_at(set, EMBEDDED_DNS.into())?;
         if set
@@ -156,8 +161,8 @@ impl NameRules {
         self.is_sandbox() || self.denial.is_some()
     }
 
-    /// Returns the description of the `Admin` rule that keeps queries for a name from upstream
-    /// servers, if there is one.
+    /// Returns the description of the `Admin` rule that forbids forwarding queries for `name` to
+    /// upstream servers, if there is one.
     #[must_use]
     pub fn denial_of(&self, name: &str) -> Option<&str> {
         let denial = self.denial.as_ref()?;
@@ -174,20 +179,20 @@ impl NameRules {
             .filter(|pattern| !pattern.starts_with('*'))
     }
 
-    /// Returns whether any rule has a name.
+    /// Returns whether any rule contains a domain name.
     #[must_use]
     pub fn has_names(&self) -> bool {
         !self.named.is_empty()
     }
 
-    /// Returns whether any rule has this name.
+    /// Returns whether any rule matches this name.
     #[must_use]
     pub fn has(&self, name: &str) -> bool {
         self.named.iter().any(|pattern| pattern.matches(name))
     }
 
-    /// Returns whether a rule for outside names has this name. A wildcard such as `*.local` also
-    /// covers the local `domain`.
+    /// Returns whether `name` is matched by a rule meant for names outside the cluster's `domain`.
+    /// That can also happen to a local name, through a wildcard such as `*.local`.
     #[must_use]
     pub fn has_as_outside(&self, name: &str, domain: &str) -> bool {
         self.named
@@ -210,7 +215,8 @@ pub enum DnsRestriction {
 /// Interface of a container, as a client of WeaveDNS.
 #[derive(Clone, Debug)]
 pub struct DnsPolicyClient {
-    /// Interface index of its port, which tells it from other holders of its address.
+    /// Interface index of the container's port, which distinguishes it from earlier containers with
+    /// the same address.
     pub port: u32,
     pub restriction: DnsRestriction,
 }
@@ -244,7 +250,7 @@ impl World {
         (!set.rules.is_empty()).then_some(rules)
     }
 
-    /// As [`NameRules::limits_lookups`], for the container behind a port.
+    /// Like [`NameRules::limits_lookups`], for the container behind a port.
     #[must_use]
     pub fn limits_lookups(&self, ifindex: u32) -> bool {
         let workload = self
@@ -254,14 +260,14 @@ impl World {
         workload.is_some_and(|workload| self.limits_lookups_of(workload))
     }
 
-    /// As [`Self::limits_lookups`], for a container that has no port yet.
+    /// Like [`Self::limits_lookups`], for a container that has no port yet.
     #[must_use]
     pub fn limits_lookups_of(&self, workload: &Workload) -> bool {
         self.name_rules(workload)
             .is_some_and(|rules| rules.limits_lookups())
     }
 
-    /// Returns whether a name may now allow other connections than it did in `earlier`.
+    /// Returns whether the rules for domain names may have changed since `earlier`.
     #[must_use]
     pub fn has_other_names_than(&self, earlier: &Self) -> bool {
         !self.has_same_documents(earlier) || !self.sandboxes.keys().eq(earlier.sandboxes.keys())
@@ -298,9 +304,9 @@ impl World {
         clients
     }
 
-    /// Returns whether rules for the name of a resolution apply to its address. The owner of a
-    /// public name can point it anywhere, so such a name never leads to a private address, a
-    /// container or this host.
+    /// Returns whether rules for the resolved name may open the resolved address. The owner of a
+    /// public name can point it anywhere, so such a name never opens a private address, a container
+    /// or this host.
     #[must_use]
     pub fn accepts(&self, resolution: &NameResolution) -> bool {
         let remote = self.remote(resolution.address);
@@ -308,8 +314,9 @@ impl World {
             || (is_public(resolution.address) && !remote.is_host && remote.workload.is_none())
     }
 
-    /// As [`Self::accepts`], at the port with this interface index. Through Docker's own
-    /// interfaces, an address of weave's networks leads to an unrelated machine.
+    /// Like [`Self::accepts`], for a specific port. A secondary port never accepts an address on
+    /// weave's networks, because through Docker's own interfaces that address leads to an unrelated
+    /// machine.
     #[must_use]
     pub fn accepts_at(&self, ifindex: u32, resolution: &NameResolution) -> bool {
         let is_secondary = self
@@ -326,8 +333,8 @@ impl World {
         self.accepts(resolution) && !(is_secondary && is_on_weave)
     }
 
-    /// Returns advice if a rule of the container at `own` has the name of a resolution, but does
-    /// not apply to its address.
+    /// Returns advice for the user if the container at `own` has a rule for the resolved name, but
+    /// the rule does not open the resolved address.
     #[must_use]
     pub fn private_address_hint(
         &self,
@@ -347,7 +354,8 @@ impl World {
         is_ignored.then(|| format!("{name} is allowed, but names don't open private addresses: it resolves to {address}, {advice}"))
     }
 
-    /// As [`Self::add_resolution`], for a lookup that the container would make before it connects.
+    /// Like [`Self::add_resolution`], for a hypothetical lookup that the container would make
+    /// before connecting.
     pub fn assume_resolution(&mut self, own: IpAddr, resolution: &NameResolution) {
         for address in self.addresses_beside(own) {
             self.add_resolution(address, resolution.clone());
@@ -378,9 +386,9 @@ pub fn is_metadata(address: IpAddr) -> bool {
     }
 }
 
-/// Returns whether an address may be that of a server on the Internet (RFC 6890). Those for
-/// documentation and benchmarks count, because labs and transparent proxies use them in place of
-/// public ones.
+/// Returns whether an address could belong to a server on the Internet (RFC 6890). The
+/// documentation and benchmarking ranges count as public, because labs and transparent proxies use
+/// them in place of public addresses.
 #[must_use]
 pub fn is_public(address: IpAddr) -> bool {
     match address {

@@ -3,7 +3,8 @@
 use crate::document::DocumentId;
 use crate::field::InvalidField;
 
-/// Reason why a name, file, record or question is refused. The text says what to do.
+/// Reason why a name, file, record or query is rejected. Where possible, the message says how to
+/// fix it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "each variant is described by its text")]
 pub enum PolicyError {
@@ -73,7 +74,7 @@ impl PolicyError {
     }
 }
 
-/// The text for the user.
+/// Converts the error to its message for the user.
 impl From<PolicyError> for String {
     fn from(error: PolicyError) -> Self {
         error.to_string()

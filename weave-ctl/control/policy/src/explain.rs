@@ -57,7 +57,8 @@ struct ConnectionCheck {
     source: IpAddr,
     destination: IpAddr,
     port: Port,
-    /// Whether the BPF programs at a local port make the check.
+    /// Whether this check is made at the container's port, as opposed to on a connection that a
+    /// host forwards or translates.
     is_direct: bool,
 }
 
@@ -133,7 +134,7 @@ pub fn addresses(world: &World, text: &str) -> Result<Vec<IpAddr>, PolicyError> 
         }
     }
 
-    // As in other commands, a name means this host's container if there is one.
+    // Prefer a container on this host to remote ones with the same name, as other commands do.
     let has_local = found.keys().any(|(is_local, _)| *is_local);
     found.retain(|(is_local, _), _| *is_local == has_local);
     if found.len() > 1 {
@@ -177,8 +178,8 @@ pub fn find_document<'a>(
     }
 }
 
-/// Describes a document that is applied, with the signs that it may protect less than its author
-/// thinks.
+/// Describes a document that is being applied, including signs that it may protect less than its
+/// author expects.
 #[must_use]
 pub fn describe_applied(before: &World, document: &Document) -> AppliedDocument {
     let earlier = before
@@ -210,7 +211,8 @@ pub fn list(
     hosts: &BTreeMap<IpAddr, PeerName>,
     facts: impl Fn(&Document) -> Option<(String, u64)>,
 ) -> Vec<ListedDocument> {
-    // A container has a holder on each of its networks, and its name is unique only on its host.
+    // Count each container once. It has one entry in `holders` per address, and its name is only
+    // unique within its host.
     let mut containers = BTreeMap::new();
     for (address, holder) in &world.owners {
         let workload = &holder.workload;
@@ -221,7 +223,8 @@ pub fn list(
     }
 
     let mut rows = Vec::new();
-    // One row stands for the labels of all sandboxes.
+    // List only the first sandbox document. Its row represents the `weave.egress` labels of all
+    // containers.
     for document in world
         .documents
         .iter()
@@ -314,10 +317,11 @@ fn describe_rule(placed: &PlacedRule<'_>) -> Rule {
     }
 }
 
-/// Says whether a connection is allowed, and why. For a container on this host, `kernel` asks the
-/// loaded BPF programs, whose verdict overrides the documents. A container on another host is
-/// judged by the documents alone, which that host has as well. `forwarded` lists the services of
-/// this host.
+/// Says whether a connection is allowed, and why.
+///
+/// For a local container, `kernel` queries the loaded BPF programs, whose verdict overrides the
+/// documents. A remote container is evaluated from the documents alone, which its host has as well.
+/// `forwarded` lists the services that this host forwards.
 ///
 /// # Errors
 /// Fails if an end is unknown, or the kernel cannot be asked.
@@ -528,7 +532,8 @@ fn choose_ends(
     })
 }
 
-/// Returns the checks that follow the client's own if the destination is a published port.
+/// If the destination is a published port, returns the checks that follow the client's own egress
+/// check.
 fn behind_published_port(
     world: &World,
     [source, frontend]: [IpAddr; 2],
@@ -564,7 +569,7 @@ fn behind_published_port(
     Some(checks)
 }
 
-/// As [`objection`], for the rules that a connection meets after it has left its client.
+/// Like [`objection`], for the rules that apply after a connection has left its client.
 #[must_use]
 pub fn later_objection(world: &World, [client, server]: [IpAddr; 2], port: Port) -> Option<Ruling> {
     let Some(mut checks) = behind_published_port(world, [client, server], port) else {
@@ -579,8 +584,8 @@ pub fn later_objection(world: &World, [client, server]: [IpAddr; 2], port: Port)
     objection(world, check.direction, ends, check.port)
 }
 
-/// Returns the rule by which the container at `own` denies a connection with `other`, or would
-/// without audit mode, and the near miss.
+/// Returns the ruling if the container at `own` denies a connection with `other`, or would do so
+/// outside audit mode.
 #[must_use]
 pub fn objection(
     world: &World,
@@ -593,8 +598,8 @@ pub fn objection(
     (ruling.action != Verdict::ALLOW).then_some(ruling)
 }
 
-/// As [`objection`], for the egress rules of a client that this host passes on to the target of a
-/// service.
+/// Like [`objection`], for the egress rules of a client whose connection this host forwards to the
+/// target of a service.
 #[must_use]
 pub fn objection_to_target(
     world: &World,
@@ -636,7 +641,8 @@ fn explain_remote(set: &RuleSet<'_>, remote: &RemoteEnd<'_>, port: Port) -> Ruli
         if tier == Tier::Isolation {
             reason.push_str(": no rule matches");
         }
-        // No document can allow what the label does not list.
+        // Suggest no near miss for a denial by the `weave.egress` label, because no document can
+        // override it.
         if tier != Tier::Label {
             near_miss = near_miss::closest(set, &set.rules[position], remote, port);
         }

@@ -2,8 +2,8 @@
 //! their origin that they are enforced. A message consists of lines of JSON. Weave Net peers relay
 //! the channel without reading it.
 //!
-//! Every host confirms a document. Containers change often and concern few hosts, so only those
-//! that are asked confirm them.
+//! Every host confirms each document. Container records change often and affect few hosts, so a
+//! host only confirms them when it is asked to. `PolicyChannel` is the state of the channel.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,10 +21,11 @@ use crate::records::{BUCKETS, CheckedRecord, LIMITS, PolicyRecords};
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "weave-policy";
-/// Size from which no further record is added to a message, in bytes. Messages have at most 10 MiB
-/// (wire.md 2).
+/// A message takes no further records once it has reached this size, in bytes. The mesh limits
+/// messages to 10 MiB (wire.md 2).
 const MAX_MESSAGE: usize = 6 << 20;
-/// Maximum number of claims in a question. Further ones follow once these are confirmed.
+/// Maximum number of claims in one confirmation request. The rest are sent once these have been
+/// confirmed.
 const MAX_CLAIMS: usize = 1024;
 
 /// Versions of records, by key.
@@ -48,8 +49,8 @@ impl PolicyReceipts {
         }
     }
 
-    /// Sends the confirmations. `enforced`: whether the kernel has the rules that follow from the
-    /// records.
+    /// Sends the confirmations. `enforced` says whether the kernel has the rules that result from
+    /// the records.
     pub fn send(self, out: &mut dyn ChannelContext, enforced: bool) {
         for (origin, ConfirmationRequest { versions, claims }) in self.0 {
             let confirmation = Confirmation {
@@ -72,13 +73,13 @@ enum PolicyUnicast {
 
 impl PolicyUnicast {
     fn send(&self, out: &mut dyn ChannelContext, to: PeerName) {
-        // Nobody waits for a host that cannot be reached.
+        // Ignore a failure, because the sender does not wait for hosts that are unreachable.
         let _ = out.unicast(to, serde_json::to_vec(self).unwrap_or_default());
     }
 }
 
-/// Request to confirm records, which may arrive later than the question, and claims that follow
-/// from them.
+/// Request to confirm some record versions, and the address claims that follow from them. The
+/// records themselves may arrive after the request.
 #[derive(Default, Serialize, Deserialize)]
 struct ConfirmationRequest {
     versions: Versions,
@@ -90,13 +91,13 @@ struct ConfirmationRequest {
 #[derive(Default, Serialize, Deserialize)]
 struct Confirmation {
     versions: Versions,
-    /// Claims of the question with which the enforced rules agree.
+    /// The requested claims that the enforced rules agree with.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     claims: Vec<OwnerClaim>,
     enforced: bool,
 }
 
-/// Change of this host that others have yet to confirm.
+/// A change made on this host that other hosts have not all confirmed yet.
 #[derive(Default)]
 pub struct PendingDelivery {
     versions: Versions,
@@ -112,11 +113,13 @@ pub struct PolicyChannel {
     /// Keys for [`RecordSet::unannounced`].
     changed: Keys,
     receipts: PolicyReceipts,
-    /// Hosts that are yet to be asked to confirm this host's containers.
+    /// Hosts that still need to be sent a request to confirm this host's containers.
     to_ask: BTreeSet<PeerName>,
-    /// Latest question of each host, until all of its records have arrived.
+    /// Latest confirmation request from each host, kept until all records that it names have
+    /// arrived.
     questions: BTreeMap<PeerName, ConfirmationRequest>,
-    /// Claims that each host has yet to confirm. They are part of every question to it.
+    /// Claims that each host has not confirmed yet. They are repeated in every request to that
+    /// host.
     pub claims: BTreeMap<PeerName, Vec<OwnerClaim>>,
     /// Claims that were confirmed since [`Self::take_confirmed_claims`].
     confirmed_claims: Vec<(PeerName, OwnerClaim)>,
@@ -124,7 +127,7 @@ pub struct PolicyChannel {
     confirmed: BTreeMap<PeerName, Confirmation>,
     /// Whether another host has replaced a record of this host.
     is_contradicted: bool,
-    /// Whether this host's records have been sent since documents exist.
+    /// Whether all of this host's records have been broadcast since the first document appeared.
     has_announced: bool,
     /// Whether a neighbour has sent its records, or had none that are newer.
     pub has_received: bool,
@@ -155,8 +158,8 @@ impl PolicyChannel {
         }
     }
 
-    /// Returns whether any policy document exists or has existed. Until then nobody needs the
-    /// labels of containers.
+    /// Returns whether any policy document exists or has existed. Until then, no host needs the
+    /// labels of remote containers.
     #[must_use]
     pub fn is_in_use(&self) -> bool {
         self.has_other_documents || self.records.knows_documents()
@@ -357,8 +360,8 @@ impl PolicyChannel {
 
         if self.records.merge(entry, provenance)? {
             new.insert(key);
-            // Keys are hashes, so a record of another origin can be made to replace one of this
-            // host.
+            // Check the origin of the replaced record too. Keys are hashes, so another host could
+            // craft a record that replaces one of this host's.
             self.is_contradicted |= [Some(origin), known].contains(&Some(self.records.own));
             if is_document && origin != self.records.own {
                 self.receipts
@@ -387,7 +390,8 @@ impl RecordSet for PolicyChannel {
                 self.refused += 1;
                 match why {
                     _ if !self.refused.is_power_of_two() => {}
-                    // Hosts learn of a new or revoked member at different times.
+                    // This is expected now and then, because hosts learn of a new or revoked member
+                    // at different times.
                     PolicyError::Unauthorised => {
                         tracing::info!(reason = %why, count = self.refused, "skipping another host's record of network policy")
                     }
@@ -435,13 +439,14 @@ impl RecordSet for PolicyChannel {
         entry.and_then(CheckedRecord::document_id).is_some()
     }
 
-    /// A starting neighbour waits to hear that there are no documents.
+    /// Always announces the channel, even when empty, because a starting neighbour waits to learn
+    /// that there are no documents.
     fn is_silent(&self) -> bool {
         false
     }
 
-    /// Neighbours that only relay the channel are spared the labels as long as no document needs
-    /// them.
+    /// Sends records through neighbours that merely relay the channel only once a document needs
+    /// the labels.
     fn is_relayed(&self) -> bool {
         self.is_in_use()
     }

@@ -1,9 +1,9 @@
 //! Copy of the Kubernetes objects that network policy depends on (control.md 6.6).
 //!
-//! The caller reduces each event of a watch to an update, and applies that to its copy of the
-//! cluster. The copy starts from the objects on the disk, and replaces them only after the API
-//! server has listed every kind. It then supplies the documents, pods, nodes and Services of each
-//! snapshot that is compiled.
+//! The caller reduces each watch event to a `ClusterUpdate`, and applies that to `ClusterObjects`.
+//! The copy starts from the objects saved on disk, and replaces them only after the API server has
+//! listed every kind. It supplies the documents, pods, nodes and Services for each snapshot that is
+//! compiled.
 
 pub mod directory;
 mod ipvs;
@@ -68,10 +68,10 @@ pub enum WatchChange {
 /// Type, namespace and name of an object.
 type Key = (KubeObjectKind, String, String);
 
-/// [`WatchChange`] reduced to the fields that matter. Reducing a long list takes time, and needs no
-/// [`ClusterObjects`].
+/// A [`WatchChange`] reduced to the relevant fields. This is a separate step because reducing a
+/// long list is slow, and can be done without access to [`ClusterObjects`].
 pub struct ClusterUpdate {
-    /// Type whose objects are deleted unless they are listed.
+    /// If set, this update is a complete list, and unlisted objects of this kind are deleted.
     replaces: Option<KubeObjectKind>,
     objects: BTreeMap<Key, Result<Option<ReducedObject>, PolicyError>>,
 }
@@ -120,12 +120,12 @@ fn read_object(
 #[derive(Default)]
 pub struct ClusterObjects {
     objects: BTreeMap<Key, ReducedObject>,
-    /// Objects that replace `objects` once all types are listed. Otherwise new pods could be judged
-    /// by outdated policies, or by none at all.
+    /// Objects that replace `objects` once all kinds have been listed. Applying them earlier could
+    /// subject new pods to outdated policies, or to none.
     staged: BTreeMap<Key, ReducedObject>,
     listed: BTreeSet<KubeObjectKind>,
     changes: BTreeSet<Key>,
-    /// Reasons why objects could not be read. Their earlier versions stay.
+    /// Reasons why objects could not be read. Their earlier versions stay in force.
     problems: BTreeMap<Key, String>,
 }
 
@@ -189,8 +189,8 @@ impl ClusterObjects {
         }
 
         if self.has_synced() && !had_synced {
-            // An object that cannot be read stays in force in its earlier version, also if that is
-            // from the disk.
+            // If an object cannot be read, keep its earlier version in force, even if that was
+            // loaded from disk.
             let kept: Vec<_> = self
                 .objects
                 .extract_if(.., |key, _| {
@@ -468,13 +468,10 @@ impl ClusterObjects {
         all
     }
 
-    /// Adds what only commands need: Services, the destinations that kube-proxy gives their
-    /// connections, and the nodes of pods.
+    /// Adds the data that only explanatory commands need: Services, the backends to which
+    /// kube-proxy translates their connections, and the node of each pod.
     pub fn add_services(&self, world: &mut World) {
         let mut slices = self.slices();
-        // With IPVS the host has the addresses of all Services. Otherwise it serves such an address
-        // itself, as NodeLocal DNSCache does.
-        let is_ipvs = world.has_ipvs();
 
         for ((_, namespace, name), object) in self.all(KubeObjectKind::Service) {
             let ReducedObject::Service(service) = object else {
@@ -492,41 +489,7 @@ impl ClusterObjects {
                 .collect();
 
             for service_port in &ports {
-                let with = |number| Port {
-                    number,
-                    ..service_port.port
-                };
-                let at_host = world
-                    .host
-                    .iter()
-                    .filter_map(|host| Some((*host, with(service_port.node_port?))));
-                let cluster = service
-                    .addresses
-                    .iter()
-                    .filter(|address| is_ipvs || !world.host.contains(*address));
-                let own = cluster.chain(&service.external);
-
-                for (address, port) in own
-                    .map(|address| (*address, service_port.port))
-                    .chain(at_host)
-                {
-                    for backend in service_port
-                        .backends
-                        .iter()
-                        .filter(|backend| backend.is_ipv4() == address.is_ipv4())
-                    {
-                        let frontend = world.services.entry((address, port)).or_insert_with(|| {
-                            ServiceFrontend {
-                                namespace: namespace.clone(),
-                                name: name.clone(),
-                                backends: Vec::new(),
-                                is_node_local: service.is_node_local
-                                    && service.addresses.contains(&address),
-                            }
-                        });
-                        frontend.backends.push((backend.ip(), with(backend.port())));
-                    }
-                }
+                add_frontends(world, namespace, name, service, service_port);
             }
 
             world.directory.services.push(Service {
@@ -552,7 +515,60 @@ impl ClusterObjects {
     }
 }
 
-/// Returns some endpoints of the port with this name.
+/// Adds each address at which one port of a Service can be reached, with its backends.
+fn add_frontends(
+    world: &mut World,
+    namespace: &str,
+    name: &str,
+    service: &objects::Service,
+    service_port: &ServicePort,
+) {
+    // With IPVS, the host has the addresses of all Services. Otherwise, a ClusterIP that the host
+    // has is served by the host itself, as with NodeLocal DNSCache, and is not translated.
+    let is_ipvs = world.has_ipvs();
+    let cluster = service
+        .addresses
+        .iter()
+        .filter(|address| is_ipvs || !world.host.contains(*address));
+    let own = cluster
+        .chain(&service.external)
+        .map(|address| (*address, service_port.port));
+    let at_host = world.host.iter().filter_map(|host| {
+        let port = Port {
+            number: service_port.node_port?,
+            ..service_port.port
+        };
+        Some((*host, port))
+    });
+
+    for (address, port) in own.chain(at_host) {
+        for backend in service_port
+            .backends
+            .iter()
+            .filter(|backend| backend.is_ipv4() == address.is_ipv4())
+        {
+            let frontend =
+                world
+                    .services
+                    .entry((address, port))
+                    .or_insert_with(|| ServiceFrontend {
+                        namespace: namespace.to_owned(),
+                        name: name.to_owned(),
+                        backends: Vec::new(),
+                        is_node_local: service.is_node_local
+                            && service.addresses.contains(&address),
+                    });
+            let target = Port {
+                number: backend.port(),
+                ..service_port.port
+            };
+            frontend.backends.push((backend.ip(), target));
+        }
+    }
+}
+
+/// Returns the backends of the Service port with this name. `addresses` selects either the ready or
+/// the unready endpoints.
 fn backends(
     slices: &[&EndpointSliceInfo],
     port: &str,
@@ -571,11 +587,12 @@ fn backends(
     all
 }
 
-/// Addresses of nodes and running pods, in order.
+/// Sorted addresses of nodes and running pods. The API server is authoritative for these, so
+/// conflicting gossip is ignored.
 pub struct SettledAddresses(Vec<IpAddr>);
 
 impl SettledAddresses {
-    /// Returns whether a container claims one of them.
+    /// Returns whether a container claims one of these addresses.
     #[must_use]
     pub fn is_claimed_by(&self, endpoint: &Endpoint) -> bool {
         endpoint

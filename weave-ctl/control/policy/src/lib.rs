@@ -1,4 +1,6 @@
-//! Network policy (control.md 6). Pure: no sockets, files or clocks.
+//! Network policy: parses policy documents, gossips them, and compiles them into the tables that
+//! the kernel enforces (control.md 6). The central type is `World`, a snapshot of documents and
+//! containers. The crate uses no sockets, files or clocks.
 //!
 //! ```text
 //! files ── yaml ── parse ──▶ records (gossip) ──┐            ┌── compile ──▶ contents of the BPF maps
@@ -15,27 +17,27 @@
 //! **Hooks.** `weave_port` checks the sender's rules, and each program that redirects into a
 //! container checks the receiver's rules. While policies exist, each port also has two clsact
 //! filters with the same code, for frames from the bridge and the host, and for hosts without the
-//! fast path. The maps have a version of their own, so the rules stay while the fast path is
-//! replaced. Without policies a packet costs one array look-up.
+//! fast path. The policy maps are versioned separately, so the rules stay in force while the fast
+//! path is replaced. Without policies, a packet costs one array lookup.
 //!
 //! **Rules.** One longest-prefix map gives the *identity* of the other end: addresses that no rule
 //! distinguishes share one. A second gives the verdict for rule set, identity, protocol and port.
 //! The daemon resolves tiers and priorities, so the number of look-ups does not depend on the
-//! rules. A per-CPU cache holds the verdict for flows that were allowed in the last eight ticks of
+//! rules. A per-CPU cache stores the verdict for flows that were allowed in the last eight ticks of
 //! the kernel.
 //!
 //! **Replies** are always checked against the current rules of the opposite direction (control.md
-//! 6.3). The container's own sockets prove that an incoming packet is one. A container can make up
-//! sockets, so outgoing replies need an entry in a table that the request has made. Each container
-//! has its own tables (`weave-ebpf/src/policy/table.rs`).
+//! 6.3). An incoming packet counts as a reply if it matches one of the container's own sockets. A
+//! container could fake sockets, so an outgoing reply instead needs a table entry that the request
+//! has created. Each container has its own tables (`weave-ebpf/src/policy/table.rs`).
 //!
-//! **The host's packets** are marked where they start, by a rule in the output hook
+//! **The host's packets** are marked at their origin, by a rule in the output hook
 //! (`weave-ctl/kernel/linux/src/gateway.rs`). Only marked packets pass without an ingress rule.
-//! What the host translates or masquerades is judged in nftables, by the ends that connection
-//! tracking knows (`weave-ctl/control/policy/src/netfilter.rs`); the relay of services judges its
-//! clients itself.
+//! Connections that the host translates or masquerades are checked in nftables, using the real
+//! endpoints from connection tracking (`weave-ctl/control/policy/src/netfilter.rs`). The service
+//! relay checks its clients itself.
 //!
-//! **Changes.** The maps hold two banks. A background task compiles a snapshot, writes its
+//! **Changes.** The maps have two banks. A background task compiles a snapshot, writes its
 //! differences into the unused bank, and switches with one write. Changes that arrive meanwhile
 //! form the next snapshot. A container that comes or goes changes only the identities of its
 //! addresses, unless it needs a new identity or rule set.

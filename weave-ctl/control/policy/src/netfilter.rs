@@ -3,7 +3,8 @@
 //!
 //! The BPF programs see a packet before the host translates its destination, and after it has
 //! masqueraded its source. Only connection tracking knows the real sender and the real target.
-//! These rules judge them, for the containers of all hosts: no other host can.
+//! These rules therefore check such connections for the containers of all hosts, since no other
+//! host can.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -30,10 +31,12 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
     let mut numbers = BTreeMap::new();
     let mut jumps: BTreeMap<(Direction, &str, &str), Vec<String>> = BTreeMap::new();
 
-    // Another container can get an address of a secondary port while no daemon runs, and must not
-    // lose its own way out.
+    // Apply the egress rules of secondary addresses only to packets into the weave bridge. Another
+    // container can get such an address while no daemon runs, and must not lose its outbound
+    // traffic.
     let into_bridge = format!("oifname \"{bridge}\" ");
-    // Masquerading hides a client on the weave bridge from the secondary port of its target.
+    // Apply their ingress rules to packets from the weave bridge, because masquerading hides those
+    // clients from the target's secondary port.
     let from_bridge = format!("iifname \"{bridge}\" ");
     let primary = world
         .owners
@@ -72,7 +75,7 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
 
     let denied = MarkText(DENIED);
     let trusted = MarkText(TRUSTED);
-    // The BPF programs see the real ends of an untranslated packet to a container.
+    // Skip untranslated packets to containers, because the BPF programs see their real endpoints.
     let _ = writeln!(
         text,
         "chain judge {{\nmeta priority {trusted} return\nct state related return\n\
@@ -91,9 +94,10 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
         );
     }
 
-    // Masquerading is decided after the first packet was forwarded, and only the forward hook can
-    // send a reset. The daemon resets the sockets of containers, which that reset misses behind
-    // br_netfilter.
+    // Check new connections in postrouting, because masquerading is only decided after the first
+    // packet was forwarded. Check established ones in the forward hook, the only one that can send
+    // a reset. Behind br_netfilter that reset misses containers, so the daemon resets their sockets
+    // itself.
     let _ = write!(
         text,
         "}}\nchain forward {{\ntype filter hook forward priority 10; policy accept;\n\
@@ -105,9 +109,11 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
     Some(text)
 }
 
-/// Writes a chain for each tier of each of [`RuleSet::readings`]. They leave their verdict in the
-/// packet's priority mark, where a denial stays. So where labels from images leave a doubt, a
-/// `jump` tries one case, and the chain goes on with the other.
+/// Writes one chain per tier for each of the [`RuleSet::readings`].
+///
+/// The chains record their verdict in the packet's priority field, and a denial there is never
+/// cleared. Where labels inherited from an image make a match uncertain, both cases can therefore
+/// be tried: one with a `jump`, and the other by continuing the chain.
 fn write_rule_set(text: &mut String, set: &RuleSet<'_>, number: usize) {
     let tiers = set
         .rules
@@ -181,8 +187,8 @@ fn other_end(direction: Direction, block: AddressBlock) -> String {
     }
 }
 
-/// Returns the matches of nftables, any of which makes a rule apply to one of the other ends that
-/// are wanted.
+/// Returns the alternative nftables conditions under which a rule applies. Only remote ends that
+/// satisfy `is_wanted` are included.
 fn conditions(
     set: &RuleSet<'_>,
     placed: &PlacedRule<'_>,
@@ -207,15 +213,15 @@ fn conditions(
         }
     }
 
-    // Only the sender's port knows its names. It has judged the same destination, unless this host
-    // translates that.
+    // Only the sender's port knows which names it has resolved. That port has already checked this
+    // destination, so match any connection whose destination this host has not translated.
     if peers.iter().any(|peer| peer.domain().is_some()) {
         ends.push(("ct status & dnat == 0 ".to_owned(), common.clone()));
     }
     ends.retain(|_| is_wanted(&RemoteEnd::outside(AddressBlock::IPV6)));
 
-    // A named port depends on the container at the other end, also where a block of addresses has
-    // matched it.
+    // Named ports depend on the container at the other end, so list each container separately, even
+    // if an address block matches it.
     let has_names = placed.has_named_ports();
     let mut groups: BTreeMap<_, Vec<&IpAddr>> = BTreeMap::new();
     for address in world.owners.keys().chain(world.secondary.keys()) {

@@ -23,8 +23,8 @@ use crate::workload::{DEFAULT_NAMESPACE, Labels, check_name};
 
 const PORTS: RangeInclusive<u16> = 1..=u16::MAX;
 pub(crate) const PROTOCOLS: [(&str, u8); 3] = [("TCP", TCP), ("UDP", UDP), ("SCTP", SCTP)];
-/// Fields of `metadata`. Those from the fifth on are in the output of `kubectl get`, and have no
-/// meaning here.
+/// Accepted fields of `metadata`. Only the first four are used. The rest are allowed so that the
+/// output of `kubectl get` can be applied.
 const METADATA: [&str; 15] = [
     "name",
     "namespace",
@@ -358,7 +358,8 @@ fn cluster_rule(field: &Field<'_>, tier: Tier, direction: Direction) -> Result<R
         return Err(peers.invalid("needs at least one peer"));
     }
 
-    // A container could avoid a denial by not resolving the name.
+    // Allow domain names only in accepting egress rules. A container could evade a denial by simply
+    // not resolving the name.
     let has_domains = rule.peers.iter().any(|peer| peer.domain().is_some());
     if has_domains && (direction, rule.action) != (Direction::Egress, PolicyAction::Accept) {
         return Err(
@@ -381,7 +382,7 @@ fn cluster_peers(field: &Field<'_>) -> Result<Vec<RulePeer>, InvalidField> {
         ["namespaces", "pods", "nodes", "networks", "domainNames"],
     ) {
         Ok(("networks", list)) => list.list(|item| block(item).map(RulePeer::from)),
-        // Pods do not ask WeaveDNS, so their names would open nothing.
+        // Kubernetes pods do not query WeaveDNS, so rules by domain name cannot work there.
         Ok(("domainNames", _)) if !field.is_strict => Ok(vec![RulePeer::Unsupported]),
         Ok(("domainNames", list)) => list.list(|item| {
             let pattern = item

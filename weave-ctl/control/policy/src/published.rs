@@ -1,12 +1,12 @@
 //! Ports that Docker publishes (control.md 6.9).
 //!
-//! Docker translates most connections to them, so the container's port sees the real client. Those
-//! of local containers and of IPv6 clients end at `docker-proxy` instead, which connects again as
-//! the host. They are judged before they reach it.
+//! Docker translates most connections to these ports, so the container's port sees the real client.
+//! Connections from local containers and IPv6 clients end at `docker-proxy` instead, which connects
+//! again as the host. The rules here check those connections before they reach the proxy.
 //!
-//! A container on another host arrives with the address of that host. So its own host applies the
-//! denials of the tier `Admin`. Docker tells a port that it has chosen only after the server has
-//! started. Until then, denials hold for all ports of that host.
+//! A container on another host arrives with that host's address, so its own host applies the
+//! denials of the `Admin` tier. Docker only reports a port that it has chosen after the server has
+//! started. Until then, the denials apply to all ports of the server's host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -22,14 +22,14 @@ use crate::rules::{Decision, RuleSet};
 use crate::workload::{Port, has_ports};
 use crate::world::{RemoteEnd, World};
 
-/// Maximum number of a container's published ports that other hosts follow. IPv4 and IPv6 count
-/// separately.
+/// Maximum number of published ports per container that are announced to other hosts. IPv4 and IPv6
+/// count separately.
 const MAX_ANNOUNCED: usize = 128;
 
 /// Port of a container at an address of its host (`docker run --publish`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PublishedPort {
-    /// Address and port on the host. An unspecified address stands for all of its family.
+    /// Address and port on the host. An unspecified address means all addresses of its family.
     pub frontend: SocketAddr,
     /// Port in the container.
     pub target: Port,
@@ -39,14 +39,14 @@ impl PublishedPort {
     /// Port number of [`Self::frontend`] while Docker has yet to choose one.
     pub const PENDING: u16 = 0;
 
-    /// Returns whether any port of the host may turn out to be this one.
+    /// Returns whether Docker has not chosen the host port yet, so that it could be any port.
     #[must_use]
     pub fn is_pending(&self) -> bool {
         self.frontend.port() == Self::PENDING
     }
 }
 
-/// Returns the ports of one container that concern other hosts.
+/// Returns the published ports of one container that other hosts need to know about.
 #[must_use]
 pub fn announced(all: &[PublishedPort]) -> Vec<PublishedPort> {
     let mut ports: Vec<_> = all
@@ -87,7 +87,8 @@ impl World {
                 let is_wildcard =
                     frontend.ip().is_unspecified() && frontend.is_ipv4() == address.is_ipv4();
                 if is_wildcard || frontend.ip() == address {
-                    // Hosts behind one NAT share an address.
+                    // Keep a list of servers, because several hosts behind one NAT share an
+                    // address.
                     self.published_elsewhere
                         .entry((address, port))
                         .or_default()
@@ -97,8 +98,8 @@ impl World {
         }
     }
 
-    /// Returns the server behind a port of another host from which a local container is kept, with
-    /// the direction of the rule.
+    /// If an `Admin` rule denies a local container access to the server behind another host's
+    /// published port, returns the rule's direction and the server's address and port.
     pub(crate) fn denial_elsewhere(
         &self,
         client: IpAddr,
@@ -184,7 +185,7 @@ pub fn chain_for_other_hosts(world: &World) -> Option<String> {
                 let mut expression = format!("{ip} saddr . {ip} daddr . meta l4proto");
                 let mut element = format!("{client} . {host} . {}", port.protocol);
                 if port.number == PublishedPort::PENDING {
-                    // Older connections lead to other servers.
+                    // Block only new connections, because existing ones lead to other servers.
                     expression.insert_str(0, "ct state new ");
                 } else {
                     expression += " . th dport";
@@ -217,8 +218,8 @@ pub fn chain_of(ifindex: u32) -> String {
     format!("ports_of{ifindex}")
 }
 
-/// Interfaces on which packets reach the host from weave addresses that have been checked at their
-/// ports.
+/// Interfaces on which a weave source address can be trusted, because it was checked at the
+/// container's port.
 #[derive(Clone, Copy)]
 pub struct CheckedInterfaces<'a> {
     /// Name of the weave bridge.
@@ -240,7 +241,7 @@ pub fn chains(world: &World, checked: CheckedInterfaces<'_>) -> Option<String> {
         };
         restricted.insert(format!("{} . {}", target.protocol, frontend.port()));
 
-        // The ports of a range mostly have the same clients.
+        // Reuse an identical chain. The ports of a published range mostly have the same rules.
         let number = bodies
             .iter()
             .position(|known| *known == body)
@@ -287,10 +288,12 @@ pub fn chains(world: &World, checked: CheckedInterfaces<'_>) -> Option<String> {
     (!bodies.is_empty()).then(|| text + &impostor_chain(world, checked, &restricted))
 }
 
-/// Returns the chain that lets a container's address reach the `restricted` ports only from that
-/// container's side. Anybody on the LAN, or on a bridge of Docker, can write it into a packet. Nor
-/// may a container there pose as an outside client. The chain runs before Docker translates the
-/// destination.
+/// Returns the chain that drops packets with a forged source address on their way to the
+/// `restricted` ports.
+///
+/// Anybody on the LAN or on a Docker bridge could use a container's address, so it is only accepted
+/// from that container's side. Containers on Docker's bridges may not pose as outside clients
+/// either. The chain runs before Docker translates the destination.
 fn impostor_chain(
     world: &World,
     checked: CheckedInterfaces<'_>,
@@ -374,7 +377,8 @@ fn client_rules(world: &World, server: IpAddr, port: Port, is_ipv4: bool) -> Opt
         }
     }
 
-    // A block sorts before those that it contains.
+    // A block sorts before the blocks inside it, so reverse the order to put the most specific
+    // first.
     verdicts.extend(
         blocks
             .into_iter()

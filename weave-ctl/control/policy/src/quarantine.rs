@@ -1,5 +1,6 @@
-//! Quarantine of a container whose address other hosts may still attribute to an earlier holder
-//! (control.md 6.4). It is a generated document whose rules come before all others.
+//! Quarantines a container while other hosts may still attribute its address to an earlier
+//! container (control.md 6.4). A quarantine is a generated document whose rules come before all
+//! others.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::document::{Document, DocumentKind, PolicyAction, Rule, RulePeer, Tier
 use crate::workload::Workload;
 use crate::world::World;
 
-/// Statement of a host about the holder of one of its addresses.
+/// A host's statement about which container one of its addresses is assigned to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnerClaim {
     pub address: IpAddr,
@@ -28,7 +29,7 @@ pub struct OwnerClaim {
 pub struct UnconfirmedHost {
     /// Name for people.
     pub name: String,
-    /// Its address space, and its containers outside of that.
+    /// The host's address space, plus the addresses of its containers outside that space.
     pub networks: Vec<IpNetwork>,
 }
 
@@ -72,15 +73,17 @@ impl World {
 
         let rules =
             Direction::BOTH.map(|_| hosts.iter().filter_map(UnconfirmedHost::rule).collect());
-        // No valid name begins with a parenthesis, and all sort after it.
+        // The parenthesis makes this document sort first, and keeps it from colliding with any
+        // valid name.
         let name = format!("(quarantine of {address})");
         let document = Document::generated(DocumentKind::ClusterNetworkPolicy, name, rules);
         self.quarantines.push(Quarantine { workload, document });
     }
 
-    /// Returns the generated documents for a container of this snapshot. No selector could tell it
-    /// from others with the same labels, so `workload` must be the snapshot's own value, not a
-    /// copy.
+    /// Returns the quarantine documents for a container of this snapshot.
+    ///
+    /// No selector could distinguish the container from others with the same labels, so it is
+    /// matched by pointer. `workload` must therefore be the snapshot's own value, not a copy.
     pub(crate) fn quarantines_of<'a>(
         &'a self,
         workload: &'a Workload,

@@ -24,8 +24,8 @@ use crate::PolicyError;
 use crate::document::{Document, DocumentId};
 use crate::workload::{Workload, check_name};
 
-/// Number of records among which a host divides its containers. Because the number is fixed, ended
-/// containers leave no tombstones behind.
+/// Number of records (buckets) across which a host spreads its containers. The number is fixed, so
+/// removed containers need no tombstones.
 pub(crate) const BUCKETS: u8 = 16;
 /// Maximum size of one encoded record, in bytes.
 const MAX_RECORD: usize = 2 << 20;
@@ -41,8 +41,8 @@ const OVERHEAD: usize = 512;
 pub(crate) const DAY_MS: u64 = 24 * 3600 * 1000;
 /// Age at which the containers of an absent host are forgotten. Each host renews its records daily.
 const ABSENT_MS: u64 = 7 * DAY_MS;
-/// Age at which the deletion of a document is forgotten. A host that returns later brings the
-/// document back.
+/// Age at which the deletion of a document is forgotten. A host that was absent for longer than
+/// this would bring the document back.
 const DELETED_MS: u64 = 365 * DAY_MS;
 
 /// Interface of a container.
@@ -61,8 +61,8 @@ pub struct Endpoint {
     /// Names of the container's interfaces on which no rule can be enforced (control.md 6.9).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unfiltered: Vec<String>,
-    /// Ports that Docker publishes for the container. Other hosts are told of
-    /// [some](crate::published::announced).
+    /// Ports that Docker publishes for the container. Only the
+    /// [announced](crate::published::announced) ones are sent to other hosts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<crate::published::PublishedPort>,
 }
@@ -100,8 +100,9 @@ impl Endpoint {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum RecordContent {
-    /// `run`: UID of the daemon that has published the endpoints; 0 if the record is empty.
-    /// `forwards`: see [`PolicyRecords::forwards`]; only in the first bucket.
+    /// One bucket of a host's containers. `run` is the UID of the daemon that published them, or 0
+    /// if the record is empty. `forwards` is [`PolicyRecords::forwards`], and is only set in the
+    /// first bucket.
     Endpoints {
         bucket: u8,
         endpoints: Vec<Endpoint>,
@@ -110,8 +111,8 @@ enum RecordContent {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         forwards: bool,
     },
-    /// `file`: name of the file in the origin's policy directory, or `None` for `policy apply`.
-    /// `source`: `None` once deleted.
+    /// A policy document. `file` is its file name in the origin's policy directory, or `None` if it
+    /// came from `policy apply`. `source` is `None` once the document is deleted.
     Document {
         id: DocumentId,
         file: Option<String>,
@@ -143,7 +144,7 @@ fn bucket_key(origin: PeerName, bucket: u8) -> u64 {
     hash(format!("{origin} {bucket}").as_bytes())
 }
 
-/// Checked record.
+/// A record that has been decoded and validated.
 pub(crate) struct CheckedRecord {
     pub(crate) record: PolicyRecord,
     /// Encoded record, as its origin wrote it.
@@ -155,7 +156,7 @@ pub(crate) struct CheckedRecord {
 }
 
 impl CheckedRecord {
-    /// Checks a record. `now`: the time in Unix milliseconds.
+    /// Decodes and validates a record. `now` is the time in Unix milliseconds.
     pub(crate) fn decode(line: &str, now: u64) -> Result<Self, PolicyError> {
         if line.len() > MAX_RECORD {
             return Err(PolicyError::TooLarge("it".to_owned(), MAX_RECORD));
@@ -225,7 +226,8 @@ impl CheckedRecord {
             RecordContent::Endpoints { .. } => match standing {
                 OriginStanding::Present => false,
                 OriginStanding::Absent => age > ABSENT_MS,
-                // A version in the future would never grow old.
+                // Use the absolute difference, or a stranger's record dated in the future would
+                // never expire.
                 OriginStanding::Stranger => now_ms.abs_diff(self.record.version) > ABSENT_MS,
             },
             RecordContent::Document { .. } => self.document.is_none() && age > DELETED_MS,
@@ -246,8 +248,8 @@ impl CheckedRecord {
         )
     }
 
-    /// Returns whether the record says anything about its origin, unlike a document or a
-    /// withdrawal.
+    /// Returns whether the record lists containers of its origin, or says that the origin forwards
+    /// connections. Documents and withdrawals do neither.
     pub(crate) fn describes_host(&self) -> bool {
         self.forwards() || !self.endpoints().is_empty()
     }
@@ -295,8 +297,8 @@ pub struct PolicyRecords {
     pub forwards: bool,
     pub(crate) entries: BTreeMap<u64, CheckedRecord>,
     pub(crate) checksum: Checksum,
-    /// Keys of the records of each document: one for `policy apply`, and one for each host that has
-    /// it in its directory.
+    /// Keys of the records for each document. There is one record for `policy apply`, and one for
+    /// each host that has the document in its directory.
     by_document: BTreeMap<DocumentId, BTreeSet<u64>>,
     pub(crate) shares: OriginShares,
     /// Keys of the records that this host has changed and not sent yet.
@@ -361,8 +363,8 @@ impl PolicyRecords {
             return Ok(false);
         }
 
-        // Keys are hashes, so a member could choose a name for which its record takes the place of
-        // another.
+        // Keys are hashes, so a member could pick a name that makes its record replace an unrelated
+        // one. Refuse such records in a locked cluster.
         let displaces_other = known.is_some_and(|known| {
             known.document_id() != entry.document_id()
                 || (entry.document_id().is_none() && known.record.origin != origin)
@@ -372,8 +374,8 @@ impl PolicyRecords {
             return Err(PolicyError::Unauthorised);
         }
 
-        // This host must see the version of a forged list of its containers in order to correct it.
-        // There are only few.
+        // Accept records of this host's own containers even without room. It needs to see the
+        // version of a forged record to correct it, and there are only a few such records.
         if origin != self.own || entry.document_id().is_some() {
             self.check_room(origin, std::slice::from_ref(&entry), provenance)?;
         }
@@ -410,7 +412,8 @@ impl PolicyRecords {
     pub(crate) fn set(&mut self, key: u64, entry: Option<CheckedRecord>) {
         self.changes.insert(key);
 
-        // The new record is counted first, so that its origin keeps its standing.
+        // Count the new record before removing the old one, so that its origin is not forgotten in
+        // between and keeps its standing.
         if let Some(entry) = &entry {
             self.shares.add(entry.record.origin, entry.size());
             self.checksum.add(key, entry.version);
@@ -452,8 +455,9 @@ impl PolicyRecords {
     /// # Errors
     /// [`PolicyError::NotAdmin`] if this host may not withdraw that host's records.
     pub fn forget_host(&mut self, now: u64, host: PeerName) -> Result<(), PolicyError> {
-        // The news may be forged. Another host corrects the withdrawal, but this one would not
-        // notice its own.
+        // Never withdraw this host's own containers, because the report of its departure may be
+        // forged. Any other host would notice a false withdrawal and correct it, but this one would
+        // not.
         if host == self.own {
             return Ok(());
         }
@@ -495,7 +499,7 @@ impl PolicyRecords {
     /// Returns the documents in force, ordered by their IDs.
     pub fn documents(&self) -> impl Iterator<Item = PublishedDocument<'_>> {
         self.by_document.values().filter_map(|keys| {
-            // A deleted file withdraws only its own publication.
+            // Ignore the deletion of a file, which withdraws only that host's copy of the document.
             self.without_orphans(keys)
                 .into_iter()
                 .filter(|entry| entry.document.is_some() || entry.file().is_none())
@@ -521,8 +525,8 @@ impl PolicyRecords {
         })
     }
 
-    /// Returns the other hosts that have containers or forward, each with the UID of the daemon
-    /// that has published that.
+    /// Returns the other hosts that have containers or forward connections, each with the UID of
+    /// the daemon that published its records.
     #[must_use]
     pub fn hosts(&self) -> BTreeMap<PeerName, u64> {
         self.entries

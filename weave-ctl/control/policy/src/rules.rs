@@ -1,5 +1,4 @@
-//! Policy evaluation: the ordered rules of a container, and the one that decides about a
-//! connection.
+//! Policy evaluation: orders the rules of a container, and finds the one that decides a connection.
 //!
 //! A `RuleSet` collects the rules that apply to one container in one direction, in the order of
 //! evaluation. It yields a `Decision` for each connection. The compiler, the nftables rules and the
@@ -25,7 +24,7 @@ pub(crate) const ALL_PORTS: Range<u32> = 0..1 << 24;
 /// Treatment of documents in audit mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AuditTreatment {
-    /// They count like all others.
+    /// They are evaluated as if they were enforced.
     Included,
     /// Only enforced documents count.
     Ignored,
@@ -154,8 +153,8 @@ pub enum Decision {
 }
 
 impl Decision {
-    /// Returns the form in which the BPF programs know the decision. `number` maps a position in
-    /// the [`RuleSet`] to the rule's number in the BPF maps.
+    /// Converts the decision to the format of the BPF maps. `number` maps a position in the
+    /// [`RuleSet`] to the rule's number in those maps.
     pub(crate) fn verdict(self, number: impl FnOnce(usize) -> u32) -> Verdict {
         let (action, position) = match self {
             Self::Open => return Verdict::OPEN,
@@ -188,9 +187,9 @@ pub struct RuleSet<'a> {
     pub(crate) subject: &'a Workload,
     pub(crate) direction: Direction,
     pub(crate) rules: Vec<PlacedRule<'a>>,
-    /// For each namespace in which the container may be: whether the document of each rule then
-    /// selects it. An empty list stands for "all do", which is the only case unless the container
-    /// has labels from its image.
+    /// Possible interpretations of the rules, one for each namespace that the container may be in.
+    /// Each lists, per rule, whether the rule's document then selects the container. An empty list
+    /// means that all do, which is the only case unless the container has labels from its image.
     pub(crate) readings: BTreeSet<Vec<SelectorMatch>>,
 }
 
@@ -206,9 +205,9 @@ impl<'a> RuleSet<'a> {
         )
     }
 
-    /// Collects the enforced rules for a connection that this host passes on. The label of a
-    /// sandbox is not among them: it lists destinations as the container sees them, and its port
-    /// has applied it.
+    /// Collects the enforced rules for a connection that this host forwards. Rules from the
+    /// `weave.egress` label are left out, because they refer to destinations before translation and
+    /// the container's port has already applied them.
     pub(crate) fn for_forwarding(
         world: &'a World,
         subject: &'a Workload,
@@ -218,8 +217,8 @@ impl<'a> RuleSet<'a> {
         Self::of_documents(world, subject, direction, enforced)
     }
 
-    /// As [`Self::for_forwarding`], but includes the rules in audit mode, which explanations
-    /// mention.
+    /// Like [`Self::for_forwarding`], but includes the rules in audit mode, so that explanations
+    /// can mention them.
     pub(crate) fn for_forwarding_with_audit(
         world: &'a World,
         subject: &'a Workload,
@@ -295,13 +294,13 @@ impl<'a> RuleSet<'a> {
         )
     }
 
-    /// Decides about a connection with the address `remote` and the destination port `port`.
+    /// Evaluates a connection with the address `remote` and the destination port `port`.
     #[must_use]
     pub fn decide(&self, remote: IpAddr, port: Port) -> Decision {
         self.decide_for(&self.world.remote(remote), port)
     }
 
-    /// As [`Self::decide`], if these names have led the container to the address.
+    /// Like [`Self::decide`], for a container that has resolved `names` to this address.
     #[must_use]
     pub fn decide_by_name(&self, remote: IpAddr, names: &[String], port: Port) -> Decision {
         self.decide_for(
@@ -336,9 +335,11 @@ impl<'a> RuleSet<'a> {
         self.first_match(matching, remote, port.index())
     }
 
-    /// Decides by the positions of the rules that may match a connection with `remote`, in
-    /// ascending order. `port` is a [`Port::index`]. At most the rules of [`Tier::Admin`] apply to
-    /// an exempt port. Where labels from images leave a doubt, the strictest result counts.
+    /// Evaluates a connection with `remote`. `matching` lists the positions of the rules that may
+    /// match it, in ascending order, and `port` is a [`Port::index`].
+    ///
+    /// Only rules of [`Tier::Admin`] can apply to an exempt port. If labels from an image make the
+    /// result uncertain, the strictest possible result is returned.
     pub(crate) fn first_match(
         &self,
         matching: impl Iterator<Item = usize> + Clone,
@@ -377,12 +378,14 @@ impl<'a> RuleSet<'a> {
         is_exempt: bool,
         audited: AuditTreatment,
     ) -> Decision {
-        let is_judged_later = remote.exemption.is_some_and(EgressExemption::is_translated);
-        // Tier whose remaining rules are certainly skipped, and tier whose remaining rules may be.
+        let is_checked_later = remote.exemption.is_some_and(EgressExemption::is_translated);
+        // `passed` is the tier whose remaining rules are certainly skipped, and `maybe_passed` the
+        // tier whose remaining rules may be.
         let mut passed = None;
         let mut maybe_passed = None;
-        // Subjects that have accepted the connection if they select the container. If they do not,
-        // they deny nothing either.
+        // Selectors that may select the container, and whose rules have accepted the connection.
+        // Later denials with the same selector can be skipped: either it matches and has accepted
+        // already, or it does not match at all.
         let mut accepted = Vec::new();
         let mut decision = Decision::Open;
 
@@ -393,7 +396,7 @@ impl<'a> RuleSet<'a> {
             let is_ignored = document.is_audit && audited == AuditTreatment::Ignored;
 
             match rule.action {
-                _ if is_exempt && (is_judged_later || rule.tier != Tier::Admin) => {
+                _ if is_exempt && (is_checked_later || rule.tier != Tier::Admin) => {
                     decision = decision.max(Decision::Host)
                 }
                 _ if is_ignored || passed == Some(rule.tier) => {}
@@ -424,7 +427,7 @@ impl<'a> RuleSet<'a> {
         decision
     }
 
-    /// Returns whether peers and ports of a rule that may match a connection do so without any
+    /// Given a rule that may match a connection, returns whether it matches without relying on any
     /// label from an image.
     pub(crate) fn is_certain(&self, placed: &PlacedRule<'_>, remote: &RemoteEnd<'_>) -> bool {
         let peers = &placed.rule.peers;

@@ -1,8 +1,9 @@
 //! The label `weave.egress`, which makes a container a *sandbox*: it connects only to the
 //! destinations that the label lists (control.md 6.10).
 //!
-//! The label becomes a document in a tier before all others. Its entries pass a connection on to
-//! the other tiers, and its last rule denies the rest, so it can only restrict.
+//! The label is converted to a document in a tier that precedes all others. Its entries pass a
+//! connection on to the later tiers, and its last rule denies everything else. The label can
+//! therefore restrict a container, but never grant it anything.
 
 use std::fmt::Write as _;
 use std::net::IpAddr;
@@ -22,8 +23,8 @@ use crate::{Direction, PolicyError};
 pub const LABEL: &str = "weave.egress";
 /// Maximum length of its value, in bytes.
 pub const MAX_LENGTH: usize = 8192;
-/// Match of nftables for excess queries. It counts bytes, so that large datagrams and batches (UDP
-/// GSO) gain nothing.
+/// nftables match for DNS queries above the rate limit. It counts bytes, so that large datagrams
+/// and batches (UDP GSO) cannot get around the limit.
 const DNS_LIMIT: &str = "limit rate over 8 kbytes/second";
 
 /// Returns the reason why a sandbox can't look up a name, for people.
@@ -46,9 +47,9 @@ pub fn check(value: &str) -> Result<(), PolicyError> {
     entries(value).map(drop)
 }
 
-/// Returns a chain of an `inet` table that keeps sandboxes from a DNS server which takes the place
-/// of WeaveDNS; `None` if none needs it. The daemon notices such a server only later, if it runs at
-/// all.
+/// Returns an `inet` chain that blocks sandboxes from any other DNS server that takes over the port
+/// of WeaveDNS, or `None` if no sandbox needs that. This has to be a firewall rule, because the
+/// daemon notices such a server only later, or may not be running.
 #[must_use]
 pub fn chain(world: &World) -> Option<String> {
     let redirected = world
@@ -87,7 +88,8 @@ pub fn chain(world: &World) -> Option<String> {
         }
     }
 
-    // By now, a chain with priority 1000 has redirected the queries for WeaveDNS to another port.
+    // Use priority 1001, after the chain that redirects queries for WeaveDNS to another port. Any
+    // query still addressed to port 53 is then for another server.
     let chain = format!(
         "chain other_dns {{\ntype filter hook input priority 1001; policy accept;\n\
          meta l4proto {{ tcp, udp }} th dport 53 ip saddr . ip daddr {{ {} }} counter drop\n}}\n",
@@ -96,9 +98,9 @@ pub fn chain(world: &World) -> Option<String> {
     (!pairs.is_empty()).then_some(chain)
 }
 
-/// Returns a chain of an `inet` table that keeps each sandbox from filling the queue of the host's
-/// DNS socket, which all containers share; `None` without sandboxes. The servers inside containers
-/// have queues of their own.
+/// Returns an `inet` chain that rate-limits each sandbox, so that it cannot fill the queue of the
+/// host's DNS socket, which all containers share. Returns `None` if there are no sandboxes. The DNS
+/// servers inside containers need no limit, because each has its own queue.
 #[must_use]
 pub fn rate_chain(world: &World) -> Option<String> {
     let mut rules = String::new();
@@ -136,7 +138,7 @@ pub(crate) fn normalise(value: &str) -> String {
         .collect()
 }
 
-/// Returns the rules for a value of the label. A malformed one lists nothing.
+/// Generates the document for a value of the label. A malformed value allows nothing.
 pub(crate) fn document(value: &str) -> Document {
     let (mut rules, name) = match entries(value) {
         Ok(rules) => (rules, "not listed"),
@@ -207,11 +209,17 @@ fn parse_destination(text: &str) -> Result<RulePeer, PolicyError> {
     }
 }
 
+fn invalid_port(text: &str) -> PolicyError {
+    PolicyError::Port(text.chars().take(80).collect())
+}
+
 /// Parses `PORT[-PORT][/PROTOCOL]` or `icmp`.
 fn parse_ports(text: &str) -> Result<Vec<RulePorts>, PolicyError> {
-    let invalid = || PolicyError::Port(text.chars().take(80).collect());
     let (first, last) = text.split_once('-').unzip();
-    let last: Port = last.unwrap_or(text).parse().map_err(|_| invalid())?;
+    let last: Port = last
+        .unwrap_or(text)
+        .parse()
+        .map_err(|_| invalid_port(text))?;
 
     match first.map(str::parse) {
         None if last.protocol == ICMP => Ok([ICMP, ICMPV6]
@@ -224,6 +232,6 @@ fn parse_ports(text: &str) -> Result<Vec<RulePorts>, PolicyError> {
         Some(Ok(first @ 1..)) if first <= last.number => {
             Ok(vec![RulePorts::Range(last.protocol, first..=last.number)])
         }
-        Some(_) => Err(invalid()),
+        Some(_) => Err(invalid_port(text)),
     }
 }

@@ -6,7 +6,7 @@ use std::fmt;
 use crate::field::{Field, InvalidField};
 use crate::workload::{Labels, Workload, check_key, check_value};
 
-/// Conditions on labels, all of which must hold. The empty selector matches everything.
+/// Conditions on labels, all of which must be met. The empty selector matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Selector(pub(crate) Vec<Requirement>);
 
@@ -14,7 +14,7 @@ pub(crate) struct Selector(pub(crate) Vec<Requirement>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum SelectorMatch {
     No,
-    /// It depends on labels that the container may have from its image.
+    /// The result depends on labels that the container may have inherited from its image.
     Maybe,
     Yes,
 }
@@ -23,7 +23,7 @@ pub(crate) enum SelectorMatch {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Requirement {
     pub(crate) key: String,
-    /// Values of which the label has one; empty for any value.
+    /// Accepted values of the label. Empty means any value.
     values: BTreeSet<String>,
     is_negated: bool,
 }

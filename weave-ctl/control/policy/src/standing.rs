@@ -1,11 +1,12 @@
-//! Weight of a record by the standing of its origin (control.md 6.4): whose claim to an address
-//! counts, and whose records go when there is no room.
+//! Ranks records by the standing of their origin: present, absent or stranger (control.md 6.4). The
+//! ranking decides whose claim to an address wins, and whose records are evicted when space runs
+//! out.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::net::IpAddr;
 
-use weave_membership::roster::{Roster, RosterHost};
+use weave_membership::roster::Roster;
 use weave_mesh::records::OriginStanding;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
@@ -15,7 +16,7 @@ use crate::records::{DAY_MS, Endpoint, PolicyRecords};
 /// Result of [`PolicyRecords::review`].
 #[derive(Debug, Default)]
 pub struct ReviewOutcome {
-    /// Whether the standing of a host has changed, and with it the weight of its containers.
+    /// Whether the standing of any host has changed, which affects the ranking of its containers.
     pub has_changed: bool,
     /// Number of documents that were removed for lack of room.
     pub dropped_documents: usize,
@@ -30,10 +31,12 @@ impl PolicyRecords {
             .unwrap_or(OriginStanding::Stranger)
     }
 
-    /// Updates the standing of all hosts, and removes records of those that are not present if they
-    /// take too much room. Records of strangers go first, documents last, and large ones before
-    /// small ones. All hosts use this order, so that they do not keep sending each other what they
-    /// have removed.
+    /// Updates the standing of all hosts, and evicts records if unreachable hosts use too much
+    /// space.
+    ///
+    /// Records of strangers are evicted first, documents last, and large records before small ones.
+    /// All hosts use this order, so that they do not keep sending each other what they have
+    /// evicted.
     pub fn review(&mut self, standing: impl Fn(PeerName) -> OriginStanding) -> ReviewOutcome {
         let mut review = ReviewOutcome {
             has_changed: self.shares.review(standing),
@@ -78,10 +81,12 @@ impl PolicyRecords {
             })
     }
 
-    /// Returns the containers of other hosts without those of strangers. Of two with one address,
-    /// the one that has it comes later. `owner` returns the host from whose space an address is
-    /// allocated. Only containers for which `counts` returns true are considered. With host keys,
-    /// these have only the addresses that their host is `allowed`.
+    /// Returns the containers of other hosts, except those of strangers. If two claim the same
+    /// address, the winner comes later in the list.
+    ///
+    /// `owner` returns the host whose address space contains an address. Only containers for which
+    /// `counts` returns true are included. With host keys, addresses that are not `allowed` for
+    /// their host are removed.
     pub fn credible_endpoints(
         &self,
         now: u64,
@@ -99,10 +104,12 @@ impl PolicyRecords {
 
         let mut all = Vec::new();
         for (host, endpoint) in self.remote_endpoints() {
-            let may_run = |host: &&RosterHost| host.may_run(&endpoint.workload.namespace);
+            let namespace = &endpoint.workload.namespace;
             if !counts(endpoint)
                 || standing(host) == OriginStanding::Stranger
-                || !limited.get(&host).is_none_or(may_run)
+                || limited
+                    .get(&host)
+                    .is_some_and(|host| !host.may_run(namespace))
             {
                 continue;
             }
@@ -124,7 +131,7 @@ impl PolicyRecords {
                 .filter_map(|address| owner(*address))
                 .collect();
             let is_owner = !owners.is_empty() && owners.iter().all(|owner| owner == host);
-            // A time in the far future would win for ever.
+            // Rank a timestamp in the far future lower, or that claim would win forever.
             let is_plausible = endpoint.since <= now.saturating_add(DAY_MS);
             (standing(*host), is_owner, is_plausible, endpoint.since)
         });

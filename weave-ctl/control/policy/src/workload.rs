@@ -24,12 +24,12 @@ const COMPOSE_LABEL: &str = "com.docker.compose.project";
 pub const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// Prefix of labels that name a port: `weave.port.http=8080`.
 const PORT_LABEL: &str = "weave.port.";
-/// Replacement for values that no selector can name.
+/// Placeholder for label values that are invalid in a selector, and so can never be matched.
 const OTHER_VALUE: &str = "*";
 /// Maximum number of labels of a container.
 pub const MAX_LABELS: usize = 512;
-/// Maximum size of the description of a container in JSON, in bytes. Every host stores it, and the
-/// image chooses most of it.
+/// Maximum size of a container's description in JSON, in bytes. It needs a limit because every host
+/// stores it, and the image controls most of it.
 const MAX_BYTES: usize = 32 << 10;
 const PROTOCOLS: [(&str, u8); 5] = [
     ("tcp", TCP),
@@ -50,22 +50,23 @@ pub struct Workload {
     pub ports: BTreeSet<(String, Port)>,
     #[serde(skip_serializing_if = "InheritedFromImage::is_empty")]
     pub inherited: InheritedFromImage,
-    /// Value of the label [`sandbox::LABEL`]. It only restricts, so that of the image counts too.
+    /// Value of the label [`sandbox::LABEL`]. It can only restrict, so it also applies when it
+    /// comes from the image.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub egress: Option<String>,
 }
 
-/// What a container's image says about the container. Docker merges the labels of an image with
-/// those that the operator gives, so each of these may or may not be the operator's: it restricts
-/// the container, but grants nothing.
+/// Labels that a container may have inherited from its image. Docker merges image labels with those
+/// from the operator, so the true source is unknown. Such labels can therefore restrict the
+/// container, but never grant it anything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InheritedFromImage {
     pub(crate) labels: Labels,
     /// Other namespaces in which the labels would put the container.
     pub(crate) namespaces: BTreeSet<String>,
-    /// Whether the container's namespace is its Compose project, whose rights it has despite
-    /// `namespaces`.
+    /// Whether the container's namespace is its Compose project. If so, it keeps that project's
+    /// rights even though `namespaces` names others.
     pub(crate) keeps_project: bool,
     /// Ports that the labels name.
     pub(crate) ports: BTreeSet<(String, Port)>,
@@ -78,9 +79,9 @@ impl InheritedFromImage {
 }
 
 impl Workload {
-    /// Describes a container by its labels. Labels with invalid keys are left out. Values that no
-    /// selector can name are replaced by `*`, because the description goes to all hosts, and such
-    /// values are long and may be secret.
+    /// Describes a container by its labels. Labels with invalid keys are left out. Values that are
+    /// invalid in a selector are replaced by `*`, because the description is sent to all hosts, and
+    /// such values can be long or secret.
     ///
     /// # Errors
     /// The reason why the labels cannot be used.
@@ -88,7 +89,7 @@ impl Workload {
         Self::of_docker(name, labels, &BTreeSet::new())
     }
 
-    /// As [`Self::of_container`]. The labels with the keys `inherited` may come from the
+    /// Like [`Self::of_container`], but the labels whose keys are in `inherited` may come from the
     /// container's image.
     ///
     /// # Errors
@@ -110,13 +111,13 @@ impl Workload {
             .into_iter()
             .partition(|(key, _)| inherited.contains(key));
 
-        let text = |text: &str| printable(text.as_bytes()).to_string();
         let chosen = labels.get(NAMESPACE_LABEL);
         let project = labels.get(COMPOSE_LABEL);
         if let Some(name) = chosen {
             check_name(name).map_err(|why| why.at(format!("label {NAMESPACE_LABEL}")))?;
         }
-        let namespace = text(chosen.or(project).map_or(DEFAULT_NAMESPACE, String::as_str));
+        let namespace =
+            printable_text(chosen.or(project).map_or(DEFAULT_NAMESPACE, String::as_str));
         let namespaces: BTreeSet<String> = [NAMESPACE_LABEL, COMPOSE_LABEL]
             .into_iter()
             .filter_map(|key| of_image.get(key))
@@ -125,7 +126,7 @@ impl Workload {
             .collect();
 
         let workload = Self {
-            name: text(name),
+            name: printable_text(name),
             namespace,
             ports: named_ports(&labels).collect::<Result<_, _>>()?,
             inherited: InheritedFromImage {
@@ -150,7 +151,8 @@ impl Workload {
         std::iter::once(&self.namespace).chain(&self.inherited.namespaces)
     }
 
-    /// Returns whether all texts are safe to print, as those from other hosts may not be.
+    /// Returns whether all strings are free of control characters. Data from other hosts must be
+    /// checked before it is printed.
     pub(crate) fn is_printable(&self) -> bool {
         self.labels
             .iter()
@@ -162,6 +164,10 @@ impl Workload {
             .chain(self.ports.iter().map(|(name, _)| name))
             .all(|text| !text.contains(char::is_control))
     }
+}
+
+fn printable_text(text: &str) -> String {
+    printable(text.as_bytes()).to_string()
 }
 
 /// Returns the number of bytes that a value takes in a record.
@@ -178,7 +184,7 @@ fn named_ports(labels: &Labels) -> impl Iterator<Item = Result<(String, Port), P
     })
 }
 
-/// Replaces the values that no selector can name.
+/// Replaces the values that are invalid in a selector with a placeholder.
 fn selectable(mut labels: Labels) -> Labels {
     for value in labels
         .values_mut()

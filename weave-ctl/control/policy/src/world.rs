@@ -34,16 +34,17 @@ pub struct World {
     pub documents: Vec<Arc<Document>>,
     /// Containers of all hosts, by address.
     pub owners: BTreeMap<IpAddr, AddressOwner>,
-    /// Containers on the external networks that this host has not joined, by address. Here these
-    /// addresses mean something else, and only published ports lead to the containers.
+    /// Containers on external networks that this host has not joined, by address. On this host,
+    /// those addresses refer to other machines, and the containers are only reachable through
+    /// published ports.
     pub unjoined: BTreeMap<IpAddr, AddressOwner>,
-    /// Address space of the other hosts that have a scope, with a stand-in for the containers that
-    /// they have not labelled.
+    /// Address space of the other hosts that are restricted to certain projects, each with a
+    /// placeholder workload for its unlabelled containers.
     pub(crate) limited: BTreeMap<AddressBlock, Arc<Workload>>,
     /// Interfaces of this host's containers, by the interface index of their port.
     pub ports: BTreeMap<u32, LocalPort>,
-    /// Containers of this host, by their addresses on secondary ports. These addresses mean
-    /// something else on other hosts.
+    /// Containers of this host, by their addresses on secondary ports. These addresses are only
+    /// meaningful on this host.
     pub secondary: BTreeMap<IpAddr, AddressOwner>,
     /// Names of the interfaces on which no rule can be enforced, by the addresses of their
     /// containers on all hosts.
@@ -57,16 +58,16 @@ pub struct World {
     pub subnets: Vec<IpNetwork>,
     /// Addresses of this host.
     pub host: BTreeSet<IpAddr>,
-    /// Addresses of this host at which something needs no egress rule.
+    /// Addresses of this host where some ports can be reached without an egress rule.
     pub exempt: BTreeMap<IpAddr, EgressExemption>,
-    /// Range of the IPv6 addresses that IPv4 addresses imply.
+    /// IPv6 range from which containers get addresses that are derived from their IPv4 addresses.
     pub ipv6: Option<Ipv6Range>,
     /// Whether a port to which rules have applied has unknown labels now.
     pub has_lost_labels: bool,
     /// Generated documents, by the value of [`sandbox::LABEL`].
     pub(crate) sandboxes: BTreeMap<String, Arc<Document>>,
-    /// Names that have led to an address, by the container's own address and that one. Only
-    /// commands have them.
+    /// Domain names that containers have resolved, keyed by the container's address and the
+    /// resolved address. Only filled in for explanations.
     pub(crate) resolved: BTreeMap<(IpAddr, IpAddr), Vec<String>>,
     /// Addresses for which a command assumes a DNS lookup that the kernel may not have seen.
     pub(crate) assumed: BTreeSet<IpAddr>,
@@ -77,11 +78,12 @@ pub struct World {
     /// Endpoints of Services that are on this host itself, such as an API server. Empty unless
     /// kube-proxy uses IPVS.
     pub(crate) host_backends: BTreeSet<(IpAddr, Port)>,
-    /// Services with backends, by address and port. Only commands have them.
+    /// Services with backends, by address and port. Only filled in for explanations.
     pub services: BTreeMap<(IpAddr, Port), ServiceFrontend>,
-    /// Nodes and their ports; for commands also the Services.
+    /// Nodes and their ports. For explanations, it also contains the Services.
     pub directory: ClusterDirectory,
-    /// Generated documents. They are not among `documents`, so that they reset no connection.
+    /// Quarantine documents. They are kept out of `documents`, so that adding one does not reset
+    /// existing connections.
     pub(crate) quarantines: Vec<Quarantine>,
     /// Labels of the namespaces, by name.
     namespaces: BTreeMap<String, Labels>,
@@ -92,12 +94,13 @@ pub struct World {
 pub enum EgressExemption {
     /// WeaveDNS answers at port 53.
     Dns,
-    /// The firewall brings the queries for port 53 to WeaveDNS, as long as no other server has that
-    /// port.
+    /// The firewall redirects queries for port 53 to WeaveDNS, unless another server is listening
+    /// on that port.
     RedirectedDns,
-    /// IPVS translates the address of a Service, and the result is judged.
+    /// IPVS translates this Service address, and the rules apply to the translated destination.
     VirtualServer,
-    /// IPVS translates the NodePorts at this address, and the result is judged.
+    /// IPVS translates the NodePorts at this address, and the rules apply to the translated
+    /// destination.
     NodePorts,
 }
 
@@ -117,8 +120,8 @@ impl EgressExemption {
         }
     }
 
-    /// Returns whether the rules judge the connection later, by its real destination. No tier
-    /// applies before that. Any other exemption can be denied by the tier `Admin`.
+    /// Returns whether the connection is checked later, against its translated destination, in
+    /// which case no tier applies now. Any other exemption can be overridden by the `Admin` tier.
     pub(crate) fn is_translated(self) -> bool {
         matches!(self, Self::VirtualServer | Self::NodePorts)
     }
@@ -145,13 +148,13 @@ pub struct ServiceFrontend {
 #[derive(Clone, Debug, PartialEq)]
 pub struct AddressOwner {
     pub workload: Arc<Workload>,
-    /// Number that tells the container from earlier holders of the address.
+    /// Number that distinguishes this container from earlier ones with the same address.
     pub instance: u64,
 }
 
 impl AddressOwner {
-    /// Returns the number by which the BPF programs tell this container from other holders of its
-    /// address.
+    /// Returns the number that the BPF programs use to distinguish this container from others that
+    /// have had its address.
     fn owner_number(&self) -> u32 {
         (mix(self.instance) as u32 & !AddressIdentity::SECONDARY).max(AddressIdentity::HOST + 1)
     }
@@ -189,17 +192,18 @@ pub struct SecondaryPort {
     pub bridge: Option<String>,
 }
 
-/// Other end of a connection, with all that rules can ask about it.
+/// The other end of a connection, with everything that rules can match on.
 #[derive(Clone, Copy)]
 pub(crate) struct RemoteEnd<'a> {
     pub(crate) addresses: AddressBlock,
     pub(crate) workload: Option<&'a Workload>,
     pub(crate) node: Option<&'a Labels>,
-    /// Further addresses by which blocks match it: a node's packets to pods come from its bridge.
+    /// Additional addresses that address blocks match. A node's packets to pods come from its
+    /// bridge address, but should match the node's own.
     pub(crate) aliases: &'a [IpAddr],
     pub(crate) is_host: bool,
     pub(crate) exemption: Option<EgressExemption>,
-    /// Names that have led the container to the address.
+    /// Domain names that the container has resolved to this address.
     pub(crate) names: &'a [String],
 }
 
@@ -277,9 +281,9 @@ impl World {
         self
     }
 
-    /// Returns the other addresses for which a `Deny` of a block holds: the IPv6 addresses that it
-    /// implies, and if it is the weave address of a local container, those of the container's
-    /// secondary ports.
+    /// Returns the additional addresses that a `Deny` rule for `block` also covers. These are the
+    /// corresponding IPv6 addresses and, if the block is a local container's weave address, the
+    /// addresses of that container's secondary ports.
     fn implied_by(&self, block: AddressBlock) -> Vec<AddressBlock> {
         let mut all: Vec<_> = self
             .ipv6
@@ -298,8 +302,8 @@ impl World {
         all
     }
 
-    /// Assigns addresses to a container. `None` stands for a container with unknown labels, and
-    /// removes the addresses from their earlier holder.
+    /// Assigns addresses to a container. `None` means a container with unknown labels, and just
+    /// removes the addresses from their previous container.
     pub fn set_owner(&mut self, addresses: &[IpAddr], holder: Option<&AddressOwner>) {
         for address in addresses {
             match holder {
@@ -318,8 +322,8 @@ impl World {
         self.unjoined = unjoined;
     }
 
-    /// Undoes [`Self::include_unjoined`] for the selected addresses. In this host's packets, they
-    /// are those of outside machines.
+    /// Undoes [`Self::include_unjoined`] for the selected addresses. In this host's own traffic,
+    /// they refer to outside machines.
     pub fn exclude_unjoined(&mut self, is_selected: impl Fn(IpAddr) -> bool) {
         for address in self
             .unjoined
@@ -330,8 +334,8 @@ impl World {
         }
     }
 
-    /// Adds the port of a container that has ended, to explain its last flows. A later holder keeps
-    /// its addresses.
+    /// Adds the port of a container that has exited, so that its last flows can be explained.
+    /// Addresses that have since been reassigned stay with their new container.
     pub fn add_ended(&mut self, ifindex: u32, port: &LocalPort) {
         if let Some(workload) = &port.workload {
             for address in &port.addresses {
@@ -350,7 +354,7 @@ impl World {
             );
         }
 
-        // The kernel reuses the IDs of namespaces.
+        // Drop the namespace ID, because the kernel may have reused it for another container.
         self.ports.insert(
             ifindex,
             LocalPort {
@@ -360,8 +364,8 @@ impl World {
         );
     }
 
-    /// Sets the unfiltered interfaces of the container with these addresses. Other hosts may send
-    /// any text as their names.
+    /// Sets the unfiltered interfaces of the container with these addresses. The names come from
+    /// other hosts, so they are escaped and truncated.
     pub fn set_unfiltered(&mut self, addresses: &[IpAddr], names: &[String]) {
         let printable: Vec<String> = names
             .iter()
@@ -378,9 +382,9 @@ impl World {
         }
     }
 
-    /// Adds address space of a host that is limited to some namespaces. A rule that denies one of
-    /// them also denies the addresses without a container there, so that the host cannot escape it
-    /// by publishing no labels.
+    /// Adds the address space of a host that is restricted to some namespaces. A rule that denies
+    /// one of those namespaces then also denies the host's unlabelled addresses, so the host cannot
+    /// evade the rule by publishing no labels.
     pub fn limit(&mut self, space: IpNetwork, host: &str, namespaces: &BTreeSet<String>) {
         let stand_in = Workload {
             name: format!("(unlabelled, on {host})"),
@@ -393,7 +397,7 @@ impl World {
         self.limited.insert(space.into(), Arc::new(stand_in));
     }
 
-    /// Returns addresses that no container is known to have.
+    /// Describes addresses that no known container has.
     pub(crate) fn unlabelled(&self, addresses: AddressBlock) -> RemoteEnd<'_> {
         let last = self.limited.range(..=addresses).next_back();
         let enclosing = last.filter(|(space, _)| space.contains(addresses));
@@ -423,8 +427,8 @@ impl World {
             && pairs.all(|(a, b)| Arc::ptr_eq(a, b) || a == b)
     }
 
-    /// Returns the addresses whose container differs from that in `earlier`; `None` if more than
-    /// that has changed.
+    /// Returns the addresses whose container has changed since `earlier`. Returns `None` if
+    /// anything else has changed too.
     pub(crate) fn changed_owners(&self, earlier: &Self) -> Option<Vec<IpAddr>> {
         let is_same = self.has_same_documents(earlier)
             && (&self.ports, &self.host, &self.nodes)
@@ -486,7 +490,7 @@ impl World {
         }
     }
 
-    /// As [`Self::restricts_port`], for the connections that the container opens.
+    /// Like [`Self::restricts_port`], but only for outgoing connections.
     #[must_use]
     pub fn restricts_egress(&self, ifindex: u32) -> bool {
         let Some(workload) = self
@@ -523,8 +527,8 @@ impl World {
             .or_else(|| self.sandbox_of(workload?))
     }
 
-    /// Returns the addresses that have another container than in `earlier`, or none, each with that
-    /// earlier one.
+    /// Returns each address whose container in `earlier` has since gone or been replaced, together
+    /// with that earlier container.
     pub fn vacated_since<'a>(
         &'a self,
         earlier: &'a Self,
@@ -536,13 +540,12 @@ impl World {
             .map(|(address, holder)| (*address, &*holder.workload))
     }
 
-    /// Returns whether this host may pass a connection from `client` on to `target`: neither the
-    /// egress rules of the one nor the ingress rules of the other deny it, on whichever host they
-    /// run.
+    /// Returns whether this host may forward a connection from `client` to `target`. It may unless
+    /// the client's egress rules or the target's ingress rules deny it, wherever the two run.
     #[must_use]
     pub fn allows(&self, client: IpAddr, target: IpAddr, port: Port) -> bool {
-        // Processes of this host need no rule here, and other hosts know them by the bridge's
-        // address.
+        // Always allow this host's own processes. They need no rule here, and other hosts identify
+        // them by the bridge's address.
         if client.is_loopback() || self.remote(client).is_host {
             return true;
         }
@@ -564,8 +567,8 @@ impl World {
             })
     }
 
-    /// Returns the address `other` as the container at `own` sees it: this host is its own host
-    /// only if it runs here.
+    /// Describes `other` from the point of view of the container at `own`. This host only counts as
+    /// that container's own host if the container is local.
     pub(crate) fn remote_of(&self, own: IpAddr, other: IpAddr) -> RemoteEnd<'_> {
         let mut remote = self.remote(other);
         remote.is_host = other.is_loopback() || (remote.is_host && self.port_of(own).is_some());
@@ -607,8 +610,8 @@ impl World {
             })
     }
 
-    /// Returns all addresses of the container on this host that has one; only that one if there is
-    /// no such container.
+    /// Returns all addresses of the local container that has `address`, or just `address` if there
+    /// is no such container.
     #[must_use]
     pub fn addresses_beside(&self, address: IpAddr) -> Vec<IpAddr> {
         match self.port_of(address) {
@@ -676,7 +679,8 @@ impl World {
                 Some(aliases) if workload.is_none() => aliases.as_slice(),
                 _ => &[],
             },
-            // A container may have the same address as another network's interface on this host.
+            // Containers take precedence, because one may have the same address as an unrelated
+            // interface of this host.
             is_host: workload.is_none() && self.host.contains(&address),
             exemption: self.exempt.get(&address).copied(),
             names: &[],

@@ -99,7 +99,7 @@ impl YamlNode {
                 let item = items.get(index.parse::<usize>().ok()?)?;
                 (item.referenced, &item.value, rest)
             }
-            // Keys of labels contain dots, so the longest key that fits is meant.
+            // Label keys can contain dots, so choose the longest key that matches the path.
             Self::Mapping(fields) => fields
                 .iter()
                 .filter_map(|(key, node)| {
@@ -143,7 +143,8 @@ impl<'de> Visitor<'de> for NodeVisitor {
     visit_scalars!(visit_bool: bool, visit_i64: i64, visit_u64: u64, visit_str: &str);
 
     fn visit_f64<E: serde::de::Error>(self, value: f64) -> Result<YamlNode, E> {
-        // JSON would turn NaN and infinity into null, and `port: null` would mean all ports.
+        // Reject NaN and infinity. JSON would turn them into null, and `port: null` would mean all
+        // ports.
         let number = serde_json::Number::from_f64(value)
             .ok_or_else(|| E::custom("the number is not finite"))?;
         Ok(YamlNode::Scalar(number.into()))

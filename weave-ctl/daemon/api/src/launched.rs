@@ -59,12 +59,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         LaunchedOptions::begin(dir.path()).unwrap();
         assert_eq!(LaunchedOptions::read(dir.path()), None);
+
         let launched = LaunchedOptions {
             bridge: "wv".to_owned(),
             http_addr: Some("127.0.0.1:6785".to_owned()),
         };
         launched.write(dir.path()).unwrap();
         assert_eq!(LaunchedOptions::read(dir.path()), Some(launched));
+
         LaunchedOptions::begin(dir.path()).unwrap();
         let next = LaunchedOptions::read(dir.path()).unwrap();
         assert_eq!((next.bridge.as_str(), next.http_addr), ("wv", None));

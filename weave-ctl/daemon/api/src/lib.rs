@@ -1,5 +1,7 @@
-//! HTTP API of the daemon: the `/v1` routes, metrics, and the routers that join them with Weave
-//! Net's routes (control.md 3).
+//! HTTP API of the daemon (control.md 3).
+//!
+//! The `v1` module defines the typed routes, each with its access rule, and `metrics` renders the
+//! Prometheus page. `http` combines both with Weave Net's routes into one router per listener.
 #![forbid(unsafe_code)]
 
 #[cfg(any(test, feature = "testing"))]

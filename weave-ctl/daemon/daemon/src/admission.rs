@@ -135,14 +135,9 @@ impl HandshakeAdmission {
             return None;
         }
 
-        let same_class = || {
-            self.active
-                .iter()
-                .filter(|(_, handshake)| handshake.class == new.class)
-        };
         let mut networks = HashMap::new();
         let mut sources = HashMap::new();
-        for (_, handshake) in same_class() {
+        for (_, handshake) in self.of_class(new.class) {
             *networks
                 .entry(network_of(handshake.source))
                 .or_insert(0_usize) += 1;
@@ -153,24 +148,37 @@ impl HandshakeAdmission {
             .get(&new.source)
             .is_some_and(|n| *n >= quota.per_source)
         {
-            return Some(
-                *same_class()
-                    .find(|(_, handshake)| handshake.source == new.source)?
-                    .0,
-            );
+            let (ticket, _) = self
+                .of_class(new.class)
+                .find(|(_, handshake)| handshake.source == new.source)?;
+            return Some(*ticket);
         }
-        if same_class().count() < quota.total {
+        if self.of_class(new.class).count() < quota.total {
             return None;
         }
 
-        // `max_by_key` returns the last of equal elements: the oldest.
-        let (ticket, _) = same_class().rev().max_by_key(|(_, handshake)| {
-            (
-                networks.get(&network_of(handshake.source)),
-                sources.get(&handshake.source),
-            )
-        })?;
+        // Iterate in reverse so that the oldest handshake wins a tie, because `max_by_key` returns
+        // the last of equal elements.
+        let (ticket, _) = self
+            .of_class(new.class)
+            .rev()
+            .max_by_key(|(_, handshake)| {
+                (
+                    networks.get(&network_of(handshake.source)),
+                    sources.get(&handshake.source),
+                )
+            })?;
         Some(*ticket)
+    }
+
+    /// Returns the active handshakes of one class, oldest first.
+    fn of_class(
+        &self,
+        class: SourceClass,
+    ) -> impl DoubleEndedIterator<Item = (&Ticket, &ActiveHandshake)> {
+        self.active
+            .iter()
+            .filter(move |(_, handshake)| handshake.class == class)
     }
 
     /// Frees the slot of a finished handshake.
@@ -240,11 +248,13 @@ mod tests {
             |_| host(256),
             |n| network_of_ipv6(u128::from(n)),
         ];
+
         for flood in floods {
             let mut admission = HandshakeAdmission::default();
             for n in 0..500 {
                 admission.admit(Now::ZERO, flood(n), SourceClass::Unknown);
             }
+
             assert_admitted(
                 &mut admission,
                 (0..500).map(flood),
@@ -272,6 +282,7 @@ mod tests {
             SourceClass::Known,
         );
         assert!(admission.take_rejected() > 1500);
+
         // An unknown host shares an address with a known peer.
         let now = Duration::from_secs(30);
         let admitted = (0..50)
@@ -293,6 +304,7 @@ mod tests {
             .admit(Now::ZERO, host(1), SourceClass::Unknown)
             .unwrap();
         assert_eq!(first.evicted, None);
+
         for _ in 1..UNKNOWN.per_source {
             assert_eq!(
                 admission
@@ -302,10 +314,12 @@ mod tests {
                 None
             );
         }
+
         let next = admission
             .admit(Now::ZERO, host(1), SourceClass::Unknown)
             .unwrap();
         assert_eq!(next.evicted, Some(first.ticket));
+
         admission.done(next.ticket);
         assert_eq!(
             admission
@@ -328,6 +342,7 @@ mod tests {
                 count += 1;
             }
         }
+
         let wanted = UNKNOWN.rate.burst + 10_000 / 50;
         assert!((wanted - 1..=wanted).contains(&count), "{count}");
     }
@@ -344,6 +359,7 @@ mod tests {
                 admission.done(admitted.ticket);
             }
         }
+
         assert!(admission.rates.len() <= MAX_SOURCES && admission.active.is_empty());
     }
 

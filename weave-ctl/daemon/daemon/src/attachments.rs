@@ -1,5 +1,5 @@
-//! What the container runtimes know about this host's containers, for cluster queries (control.md
-//! 9.1).
+//! Collects what the container runtimes know about this host's containers, to answer cluster
+//! queries (control.md 9.1).
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -33,19 +33,6 @@ async fn list(
     data_dir: PathBuf,
     wanted: Wanted,
 ) -> Vec<Attachment> {
-    let docker = docker.as_ref().filter(|_| wanted.states);
-    let matching = async |key: &'static str, value: &'static str| {
-        let Some(docker) = docker else {
-            return Vec::new();
-        };
-        let ids = timeout(
-            TIMEOUT,
-            weave_docker::container::ids_matching(docker, key, value),
-        )
-        .await;
-        ids.ok().and_then(Result::ok).unwrap_or_default()
-    };
-
     let records = timeout(
         TIMEOUT,
         endpoints.records(|record| wanted.states || !record.is_stopped()),
@@ -65,13 +52,13 @@ async fn list(
     let (records, stopped, paused, unhealthy) = tokio::join!(
         records,
         stopped,
-        matching("status", "paused"),
-        matching("health", "unhealthy")
+        ids_matching(&docker, &wanted, "status", "paused"),
+        ids_matching(&docker, &wanted, "health", "unhealthy")
     );
 
     let mut records = records.unwrap_or_default();
-    // A record without a port is that of a stopped container. These come last, so that one with a
-    // record is listed once.
+    // Add Docker's stopped containers as records without a port. They go last, so that a container
+    // that already has a record is listed only once.
     records.extend(stopped.into_iter().map(|container| Record {
         container,
         ..Record::default()
@@ -80,6 +67,26 @@ async fn list(
         .iter()
         .map(|record| describe(&endpoints, record, &paused, &unhealthy))
         .collect()
+}
+
+/// Returns the IDs of Docker's containers that match a filter. The list is empty if the query does
+/// not ask for states, or if Docker does not answer in time.
+async fn ids_matching(
+    docker: &str,
+    wanted: &Wanted,
+    key: &'static str,
+    value: &'static str,
+) -> Vec<String> {
+    if !wanted.states || docker.is_empty() {
+        return Vec::new();
+    }
+
+    let ids = timeout(
+        TIMEOUT,
+        weave_docker::container::ids_matching(docker, key, value),
+    )
+    .await;
+    ids.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 /// Describes a container. `paused` and `unhealthy` list the IDs that Docker reports in these

@@ -51,14 +51,14 @@ enum Dialler<'a> {
 
 /// Event of a task.
 pub(crate) enum ConnectionTaskEvent {
-    /// A handshake has succeeded, with the address that was dialled and this host's number for the
-    /// connection. The connection has no ID yet.
+    /// A handshake has succeeded. Also carries the dialled address, if any, and the number that
+    /// this host chose for the connection in the handshake. The connection has no `ConnId` yet.
     Connected(
         Box<(EstablishedConnection, HandshakeOutcome)>,
         Option<SocketAddr>,
         u64,
     ),
-    /// A handshake has ended in a refusal, with these records.
+    /// A handshake was refused. Carries the roster records that came with the refusal.
     Refused(Vec<String>),
     /// Input for the mesh, with the memory that is reserved for a received message.
     Mesh(MeshInput, Option<Reservation>),
@@ -97,7 +97,8 @@ pub(crate) struct Connections {
 
 impl Drop for Connections {
     fn drop(&mut self) {
-        // The tasks may not run again before the process ends.
+        // Reset the UDP streams here, because their tasks may not run again before the process
+        // exits.
         if let Some(endpoint) = &self.udp {
             endpoint.reset_all();
         }
@@ -128,8 +129,8 @@ impl Connections {
             handshake_config: watch::Sender::new(handshake_config),
             trusted_subnets,
             known: KnownAddresses::default(),
-            // `--host ::` stands for all addresses, including IPv4, so it does not restrict the
-            // source address.
+            // `--host ::` means all addresses, including IPv4, so it must not restrict the source
+            // address.
             host: host.filter(|host| *host != Ipv6Addr::UNSPECIFIED),
             port,
         };
@@ -144,13 +145,13 @@ impl Connections {
         }
     }
 
-    /// Returns a receiver of what handshakes announce and accept.
+    /// Subscribes to the settings that handshakes announce and accept.
     pub(crate) fn handshake_config(&self) -> watch::Receiver<HandshakeConfig> {
         self.shared.handshake_config.subscribe()
     }
 
-    /// Returns the task that accepts connections. It runs until aborted. `udp` also serves later
-    /// dials.
+    /// Returns the task that accepts connections, which runs until it is aborted. The `udp`
+    /// endpoint is also stored for later dials.
     pub(crate) fn accept(
         &mut self,
         listener: BoxFuture<'static, (TcpListener, weave_sockets::SocketClaim)>,
@@ -172,8 +173,8 @@ impl Connections {
         events
     }
 
-    /// Turns an event into the node's input. A new connection gets its ID; one that carries frames
-    /// goes to `take_stream` instead, with its ticket.
+    /// Converts an event to an input for the node, and assigns an ID to a new connection. A
+    /// connection that only carries frames is passed to `take_stream` instead, with its ticket.
     pub(crate) fn register(
         &mut self,
         event: ConnectionTaskEvent,
@@ -261,7 +262,7 @@ impl Connections {
             ConnectionCommand::Start(conn) => self.start(conn),
             ConnectionCommand::Send(conn, body) => {
                 if let Some(live) = self.live.get(&conn) {
-                    // A writer that has ended has reported why.
+                    // Ignore a failure, because a writer that has ended has already reported why.
                     let _ = live.writer.send(body);
                 }
             }
@@ -355,7 +356,8 @@ impl ConnectionContext {
         handshake_config
     }
 
-    /// Returns the error for a failure, and passes on the records that have come with it.
+    /// Converts a handshake failure to a connection error, and forwards any roster records that
+    /// came with it to the node.
     async fn explain(&self, error: HandshakeFailure) -> ConnectionError {
         let reported = ConnectionError::new(error.kind(), &error);
         if let HandshakeFailure::Refused { records, .. }
@@ -475,6 +477,7 @@ mod tests {
         connections.execute(ConnectionCommand::KnownPeers(vec![
             "127.0.0.3".parse().unwrap(),
         ]));
+
         let from = |host: String| weave_transport::dial(to_us, Some(host.parse().unwrap()));
         let mut silent = Vec::new();
         for n in 0..18 * 16 {
@@ -482,6 +485,7 @@ mod tests {
             let _may_be_gone = stream.write_all(&HEADER).await;
             silent.push(stream);
         }
+
         for (uid, host) in [(2, "127.0.0.2"), (3, "127.0.0.3"), (4, "127.0.1.4")] {
             let stream = from(host.to_owned()).await.unwrap();
             weave_transport::perform_handshake(
@@ -508,6 +512,7 @@ mod tests {
             previous: Some(old.clone()),
         };
         let (mut connections, _, _tasks) = host(Some(passwords), TrustedSubnets::default());
+
         let listener = weave_transport::listen(Some([127, 0, 0, 1].into()), 0).unwrap();
         let target = listener.local_addr().unwrap();
         let accepting = tokio::spawn(async move {
@@ -527,6 +532,7 @@ mod tests {
                 }
             }
         });
+
         connections.execute(ConnectionCommand::Dial {
             effort: DialEffort::Full,
             target,
@@ -534,6 +540,7 @@ mod tests {
         });
         let handshake = next_handshake(&mut connections).await;
         assert_eq!(handshake.mesh.features.uid, 2);
+
         let ((other_end, _), refused) = accepting.await.unwrap();
         assert!(handshake.session == other_end.session && refused == 1);
     }

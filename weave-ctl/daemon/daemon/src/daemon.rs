@@ -1,9 +1,9 @@
-//! The daemon's loop. It feeds the [`Node`] and passes its outputs on, and waits for nothing but
-//! the next event.
+//! The daemon's event loop. `Daemon` feeds inputs to the [`Node`] and hands its outputs to other
+//! tasks. It never waits for anything but the next event.
 //!
 //! The loop is *running* until a signal or a new peer name gives it an [`ExitReason`], and then
-//! *stopping* until the node has ended. The first reason stands. In both states, all outputs are
-//! carried out before the loop waits again.
+//! *stopping* until the node has ended. Only the first reason is kept. In both states, all outputs
+//! are carried out before the loop waits again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -42,7 +42,7 @@ pub(crate) fn time_since(started: Instant) -> Time {
         .unwrap_or_default();
     Time {
         now: started.elapsed(),
-        // Linux has had this clock since 2.6.39.
+        // The fallback is never used, because Linux has had this clock since 2.6.39.
         since_boot: clock_gettime(ClockId::CLOCK_BOOTTIME).map_or(Duration::ZERO, Duration::from),
         unix_ms: u64::try_from(unix.as_millis()).unwrap_or(u64::MAX),
     }
@@ -57,7 +57,7 @@ pub(crate) struct Daemon {
     paths: PathDriver,
     saver: Saver,
     store: Arc<Store>,
-    /// Failure of the disk, as the node knows it.
+    /// The disk failure that was last reported to the node.
     disk_failure: Option<String>,
     /// Set once the node has been told to stop.
     exit: Option<ExitReason>,
@@ -65,7 +65,8 @@ pub(crate) struct Daemon {
 
 impl Daemon {
     pub(crate) fn new(
-        (node, started): (Node, Instant),
+        node: Node,
+        started: Instant,
         inbox: NodeInbox,
         connections: Connections,
         paths: PathDriver,
@@ -136,9 +137,9 @@ impl Daemon {
                 () = &mut timer, if deadline.is_some() => {}
             }
 
-            // A busy runtime polls descriptors late, while sleeve's threads wake this task at once.
-            // If their probes overtook those of the fast path, both ends would count the latter as
-            // lost.
+            // Collect the fast path's heartbeats on every turn. A busy runtime polls descriptors
+            // late, while sleeve's threads wake this task at once. If sleeve's probes overtook the
+            // fast path's, both ends would count the fast path's as lost.
             heartbeats.extend(self.paths.take_heartbeats());
             for heartbeat in heartbeats {
                 self.handle(NodeInput::Path(PathInput::Heartbeat(heartbeat)));
@@ -166,7 +167,8 @@ impl Daemon {
         });
     }
 
-    /// Tells the node if the disk has failed or works again. Other parts write to the store too.
+    /// Tells the node if the disk has failed or works again. The node cannot tell from its own
+    /// saves alone, because other parts of the daemon write to the store too.
     fn check_disk(&mut self) {
         let failure = self.store.write_failure();
         if failure != self.disk_failure {

@@ -18,8 +18,9 @@ use weave_types::paths::Paths;
 /// Name of a file in the data directory that contains the peer name of a host with an address ring.
 /// `weave reset` removes all files whose names begin with `weave`.
 const MEMBER_FILE: &str = "weave.member";
-/// Names of [`peers_file`] with and without encryption.
+/// Name of [`peers_file`] on a host with encryption.
 const PEERS_FILE: &str = "weave-peers.json";
+/// Name of [`peers_file`] on a host without encryption.
 const OPEN_PEERS_FILE: &str = "weave-peers-open.json";
 
 /// Evidence of an earlier installation.
@@ -34,29 +35,32 @@ pub(super) struct PreviousInstallation {
 impl PreviousInstallation {
     /// Looks for evidence of an earlier installation on a host without saved state.
     pub(crate) async fn find(paths: &Paths, nl: &Netlink) -> Result<Option<Self>, NetError> {
-        let found = |name, evidence| Ok(Some(Self { name, evidence }));
         if let Ok(text) = std::fs::read_to_string(paths.data_dir.join(MEMBER_FILE)) {
-            return found(
-                text.trim().parse().ok(),
-                "it has belonged to an address ring",
-            );
+            return Ok(Some(Self {
+                name: text.trim().parse().ok(),
+                evidence: "it has belonged to an address ring",
+            }));
         }
 
-        let has_peers = |name: &str| read_peers(&paths.run_dir.join(name)).is_some();
-        if has_peers(OPEN_PEERS_FILE) || has_peers(PEERS_FILE) {
-            return found(None, "it has had peers");
+        let has_peers = [OPEN_PEERS_FILE, PEERS_FILE]
+            .iter()
+            .any(|name| read_peers(&paths.run_dir.join(name)).is_some());
+        if has_peers {
+            return Ok(Some(Self {
+                name: None,
+                evidence: "it has had peers",
+            }));
         }
 
-        // `weave reset` keeps the interfaces of Docker networks, but they are then not ports of a
-        // bridge.
+        // Only count interfaces that are attached to a bridge. `weave reset` leaves those of Docker
+        // networks behind, but detached.
         let is_attached = nl.links().await?.iter().any(|link: &Link| {
             is_port(&link.name) && link.master.is_some() && link.identity().is_some()
         });
-        if is_attached {
-            found(None, "containers are attached")
-        } else {
-            Ok(None)
-        }
+        Ok(is_attached.then_some(Self {
+            name: None,
+            evidence: "containers are attached",
+        }))
     }
 
     pub(crate) fn warn(&self, store: &Path) {
@@ -79,9 +83,9 @@ pub async fn history(paths: &Paths, nl: &Netlink) -> Result<HostHistory, NetErro
     })
 }
 
-/// Returns the file with a copy of the remembered peers. Like running containers, it lasts until
-/// the next boot. Peers that have joined without a password are kept apart, because they must not
-/// be dialled with one.
+/// Returns the path of a copy of the remembered peers. It is in the run directory, so it lasts
+/// until the next boot, as running containers do. Peers that joined without a password have a
+/// separate file, because they must not be dialled with one.
 pub(crate) fn peers_file(paths: &Paths, is_encrypted: bool) -> PathBuf {
     paths.run_dir.join(if is_encrypted {
         PEERS_FILE
@@ -130,15 +134,19 @@ mod tests {
             run_dir,
             bpf_dir,
         };
+
         assert_eq!(PreviousInstallation::find(&paths, &nl).await.unwrap(), None);
-        // Interface left by Weave Net 2, whose data are imported.
+
+        // An interface left by Weave Net 2 is not evidence, because its data is imported.
         ip("link add vethwepl1 type veth peer name x").await;
         assert_eq!(PreviousInstallation::find(&paths, &nl).await.unwrap(), None);
+
         let port = nl.link("vethwepl1").await.unwrap();
         let identity = PortIdentity::new([2, 0, 0, 0, 0, 1], []);
         identity.write(&nl, port.index).await.unwrap();
-        // State after `weave reset` on a host with a Docker network.
+        // Nor is a detached port, as left by `weave reset` on a host with a Docker network.
         assert_eq!(PreviousInstallation::find(&paths, &nl).await.unwrap(), None);
+
         ip("link add weave type bridge").await;
         ip("link set vethwepl1 master weave").await;
         assert_eq!(
@@ -149,6 +157,7 @@ mod tests {
                 .name,
             None
         );
+
         std::fs::write(dir.path().join(MEMBER_FILE), "02:00:00:00:00:07\n").unwrap();
         let found = PreviousInstallation::find(&paths, &nl)
             .await

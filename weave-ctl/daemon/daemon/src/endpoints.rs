@@ -1,5 +1,5 @@
-//! Start of the interfaces of containers (`weave-endpoints`), and of the adapters of their
-//! runtimes.
+//! Starts the management of container interfaces (`weave-endpoints`), and the adapters for the
+//! container runtimes.
 
 use std::collections::BTreeMap;
 
@@ -64,7 +64,8 @@ impl ContainerAdapters {
         }
     }
 
-    /// Starts all tasks, once the loop answers requests. Those in the set end when it is dropped.
+    /// Starts all tasks. Call this once the loop answers requests. The tasks in the returned set
+    /// end when it is dropped.
     pub(crate) async fn start(self) -> anyhow::Result<(RunningDockerServices, JoinSet<()>)> {
         let mut tasks = JoinSet::new();
         tasks.spawn(self.endpoints.clone().run());

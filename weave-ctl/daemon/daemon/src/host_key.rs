@@ -1,5 +1,5 @@
-//! The credentials of a host between its runs (control.md 10): its key, the roster and its
-//! invitations. Like the password, they have a complete copy in each of several directories.
+//! Stores a host's credentials between runs: its key, the roster and its invitations (control.md
+//! 10). As with the password, each of several directories contains a complete copy.
 
 use std::path::PathBuf;
 use std::{fs, io};
@@ -34,7 +34,7 @@ pub fn load(directories: &[PathBuf]) -> anyhow::Result<Option<Credentials>> {
 
 fn read_copy(file: &std::path::Path) -> anyhow::Result<Credentials> {
     let read = fs::read(file).and_then(|bytes| {
-        // The parser's message could quote the key.
+        // Hide the parser's message, which could quote the key.
         serde_json::from_slice(&Zeroizing::new(bytes))
             .map_err(|_| io::Error::other("it is damaged"))
     });
@@ -44,7 +44,7 @@ fn read_copy(file: &std::path::Path) -> anyhow::Result<Credentials> {
 /// Saves the credentials in all directories that can be written.
 ///
 /// # Errors
-/// Fails if one of them cannot.
+/// Fails if any directory cannot be written.
 pub fn save(directories: &[PathBuf], credentials: &Credentials) -> anyhow::Result<()> {
     let text = Zeroizing::new(serde_json::to_vec(credentials)?);
     let mut result = Ok(());
@@ -56,9 +56,9 @@ pub fn save(directories: &[PathBuf], credentials: &Credentials) -> anyhow::Resul
     result
 }
 
-/// Returns the peer name to which a new key is bound: the given one, the one of an earlier launch,
-/// or a random one. The machine's IDs would give a clone, and a host that was reset, the name of a
-/// member.
+/// Returns the peer name to bind a new key to: the one given in the options, the one from an
+/// earlier launch, or a random one. It is never derived from the machine's IDs, because a cloned or
+/// reset host would then get the name of an existing member.
 ///
 /// # Errors
 /// Fails if the saved state cannot be read.
@@ -73,8 +73,8 @@ pub fn name_for_new_key(options: &LaunchOptions) -> anyhow::Result<PeerName> {
 /// Returns the key with which the daemon starts.
 ///
 /// # Errors
-/// Fails if the host has had a key and lost it. It would otherwise accept the password again, or
-/// everybody.
+/// Fails if the host has had a key and lost it. Starting anyway would make it accept the password
+/// again, or accept any peer at all.
 pub(crate) fn at_start(
     options: &LaunchOptions,
     store: &Store,

@@ -1,6 +1,6 @@
-//! List of what the user has set up on this host, and no other host can restore: services, exposed
-//! subnets, and the names of `dns-add`. It is kept outside the store, so that it can say what was
-//! lost with the store, or what `reset` deletes.
+//! Inventory of the user's settings on this host that no other host can restore: services, exposed
+//! subnets, and names from `dns-add`. It is kept outside the store, so that it can show what was
+//! lost with the store, or what `reset` would delete.
 //!
 //! Each new list gets the next version, which is saved in the store first. A store with a lower
 //! version than the list has therefore been deleted, or replaced by a backup.
@@ -23,7 +23,7 @@ use weave_types::paths::Paths;
 const FILE: &str = "weave-inventory.json";
 /// Flag in the store with the version of the list.
 const VERSION: &str = "inventory";
-/// Beginning of the owners of names that belong to no container.
+/// Prefix of the owner IDs of names that belong to no container.
 pub(crate) const NO_CONTAINER: &str = "weave:";
 /// Minimum time between two updates, each of which reads the whole store.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -152,7 +152,8 @@ impl InventoryKeeper {
     /// Writes the list if it has changed. Blocks for as long as the disk takes.
     pub(crate) fn update(&self) {
         let _alone = self.updating.lock();
-        // The store reports a failing disk, and the next change tries again.
+        // A debug line is enough, because the store reports a failing disk and the next change
+        // retries the write.
         if let Err(error) = self.write() {
             tracing::debug!(%error, "cannot write {FILE}");
         }

@@ -52,13 +52,17 @@ impl KnownAddresses {
 mod tests {
     use super::*;
 
+    fn host(n: u32) -> IpAddr {
+        IpAddr::from(n.to_be_bytes())
+    }
+
     #[test]
     fn the_oldest_addresses_are_removed() {
         let known = KnownAddresses::default();
-        let host = |n: u32| IpAddr::from(n.to_be_bytes());
         for n in 0..100_000 {
             known.remember([host(n), host(0)]);
         }
+
         assert!(
             known.contains(host(0)) && known.contains(host(99_999)) && !known.contains(host(1))
         );

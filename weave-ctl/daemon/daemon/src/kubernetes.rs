@@ -30,7 +30,7 @@ use weave_reconciler::HostHandle;
 /// Delay before a failed step is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// What the tasks need of the daemon.
+/// The parts of the daemon that the Kubernetes tasks use.
 pub(super) struct KubeTaskContext {
     pub(super) settings: KubeSettings,
     pub(super) node: NodeHandle,
@@ -38,8 +38,8 @@ pub(super) struct KubeTaskContext {
     pub(super) endpoints: Endpoints,
     pub(super) status: StatusSource,
     pub(super) readiness: watch::Sender<Readiness>,
-    /// If the password follows the cluster's Secret: the one in use, and the queue that restarts
-    /// the daemon with a first one.
+    /// Set if the password comes from the cluster's Secret. Contains the current password, and a
+    /// queue that restarts the daemon when it receives its first password.
     pub(super) secret: Option<(Option<Password>, mpsc::Sender<Password>)>,
 }
 
@@ -62,20 +62,8 @@ pub(super) async fn run(parts: KubeTaskContext) {
     let (set_ready, ready) = oneshot::channel();
 
     let bridge = async {
-        readiness.send_modify(|state| {
-            *state =
-                Err("the node has no address in the pod network yet: see 'weave doctor'".to_owned())
-        });
-        retry("give the bridge an address", || {
-            bridge::expose(&settings.expose, &endpoints)
-        })
-        .await;
-        let addresses: Vec<_> = host
-            .addresses(Use::Expose)
-            .iter()
-            .map(|address| address.ip().to_string())
-            .collect();
-        let _ = set_ready.send(addresses.join(","));
+        let addresses = expose_bridge(&settings, &endpoints, &host, &readiness).await;
+        let _ = set_ready.send(addresses);
 
         let takeover = weave_net::NpcTakeover {
             node: &node,
@@ -84,15 +72,7 @@ pub(super) async fn run(parts: KubeTaskContext) {
             readiness: &readiness,
             enforces_policies: settings.policies,
         };
-        let become_ready = async {
-            if takeover.delay_readiness().await.is_ok() {
-                health::wait_joined(&api, &settings.node, &status, &readiness).await;
-                readiness.send_modify(|state| *state = Ok(()));
-            }
-        };
-
-        // Both end early only if the daemon stops.
-        let _ = tokio::join!(takeover.remove_old_rules(), become_ready);
+        finish_takeover(&api, &settings, &takeover).await;
     };
 
     let membership = async {
@@ -105,17 +85,7 @@ pub(super) async fn run(parts: KubeTaskContext) {
         let _ = raise(Signal::SIGTERM);
     };
 
-    let policies = async {
-        let mut changes = weave_kube::policy::changes(&api);
-        while settings.policies
-            && let Some((kind, change)) = changes.next().await
-        {
-            let update = tokio::task::block_in_place(|| ClusterUpdate::new(kind, &change));
-            node.tell(NodeInput::Policy(PolicyInput::Cluster(update)))
-                .await;
-        }
-    };
-
+    let policies = watch_policies(&api, &settings, &node);
     let own_secret = secret.as_ref().and(settings.password_secret.as_ref());
     let publishing = OptionFuture::from(own_secret.map(|name| password::publish(&api, name)));
     let following = secret
@@ -137,6 +107,62 @@ pub(super) async fn run(parts: KubeTaskContext) {
         OptionFuture::from(refilling),
         events
     );
+}
+
+/// Gives the bridge its addresses in the pod network, and returns them separated by commas. The
+/// node is reported as not ready meanwhile.
+async fn expose_bridge(
+    settings: &KubeSettings,
+    endpoints: &Endpoints,
+    host: &HostHandle,
+    readiness: &watch::Sender<Readiness>,
+) -> String {
+    readiness.send_modify(|state| {
+        *state =
+            Err("the node has no address in the pod network yet: see 'weave doctor'".to_owned())
+    });
+    retry("give the bridge an address", || {
+        bridge::expose(&settings.expose, endpoints)
+    })
+    .await;
+
+    let addresses: Vec<_> = host
+        .addresses(Use::Expose)
+        .iter()
+        .map(|address| address.ip().to_string())
+        .collect();
+    addresses.join(",")
+}
+
+/// Removes Weave Net's firewall rules, and reports the node as ready once weave enforces the
+/// policies and has joined the other nodes.
+async fn finish_takeover(
+    api: &KubeApi,
+    settings: &KubeSettings,
+    takeover: &weave_net::NpcTakeover<'_>,
+) {
+    let become_ready = async {
+        if takeover.delay_readiness().await.is_ok() {
+            health::wait_joined(api, &settings.node, takeover.status, takeover.readiness).await;
+            takeover.readiness.send_modify(|state| *state = Ok(()));
+        }
+    };
+
+    // Errors can be ignored, because both only fail when the daemon is stopping.
+    let _ = tokio::join!(takeover.remove_old_rules(), become_ready);
+}
+
+/// Passes changes to the objects that network policy depends on to the node, if policies are
+/// enabled.
+async fn watch_policies(api: &KubeApi, settings: &KubeSettings, node: &NodeHandle) {
+    let mut changes = weave_kube::policy::changes(api);
+    while settings.policies
+        && let Some((kind, change)) = changes.next().await
+    {
+        let update = tokio::task::block_in_place(|| ClusterUpdate::new(kind, &change));
+        node.tell(NodeInput::Policy(PolicyInput::Cluster(update)))
+            .await;
+    }
 }
 
 /// Repeats a step until it succeeds.

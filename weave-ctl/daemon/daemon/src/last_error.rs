@@ -51,6 +51,7 @@ mod tests {
         record(dir.path(), "one");
         record(dir.path(), "two\nlines\n");
         assert_eq!(read(dir.path()).unwrap(), "two lines");
+
         clear(dir.path());
         assert_eq!(read(dir.path()), None);
     }

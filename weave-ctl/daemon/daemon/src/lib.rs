@@ -1,5 +1,8 @@
-//! The daemon: the loop that connects the node to sockets, timers and the disk, and the order in
-//! which all parts start and stop.
+//! The weave daemon.
+//!
+//! `run` starts all parts in order and stops them again, as configured by `LaunchOptions`. At its
+//! centre is the event loop in `daemon`, which connects the node's state machine to sockets, timers
+//! and the disk. `standby` and `watchdog` keep the host working when the daemon crashes or hangs.
 
 mod admission;
 mod attachments;

@@ -1,19 +1,19 @@
-//! Limits of the log: how often an identical line is repeated, and how many lines one log statement
-//! writes. The second limit holds however the addresses and texts in the lines vary, and lets no
-//! flood hide the lines of other statements.
+//! Rate limits for the log. `LogLimiter` limits how often an identical line is repeated.
+//! `LogBudget` limits how many lines one log statement writes, however their content varies, so a
+//! flood from one statement cannot crowd out the others.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use weave_mesh::token_bucket::{RefillRate, TokenBucket};
 
-/// Lines of a statement that anybody can trigger.
+/// Rate limit for log statements that any unauthenticated host can trigger.
 pub(crate) const STRANGER_RATE: RefillRate = RefillRate {
     burst: 20,
     every: Duration::from_secs(300),
 };
-/// Lines of any other statement. The burst has room for a line about each connection or container
-/// of a host.
+/// Rate limit for all other log statements. The burst allows one line for each connection or
+/// container of a host.
 pub(crate) const RATE: RefillRate = RefillRate {
     burst: 300,
     every: Duration::from_secs(10),
@@ -31,9 +31,9 @@ impl LogLimiter {
     /// Number of times that a line is always logged.
     pub(crate) const ALWAYS_LOGGED: u64 = 3;
 
-    /// Counts a line. Returns the count if the line is to be logged: beyond
-    /// [`LogLimiter::ALWAYS_LOGGED`] that is the 4th, 8th, 16th time and so on. `now` is a
-    /// monotonic time.
+    /// Counts a line, and returns the count if the line should be logged. After the first
+    /// [`LogLimiter::ALWAYS_LOGGED`] times, only the 4th, 8th, 16th and so on are logged. `now` is
+    /// a monotonic time.
     pub(crate) fn count(&mut self, now: Duration, line: &str) -> Option<u64> {
         let (count, latest) = self.0.get(line).copied().unwrap_or_default();
         let is_old = now.saturating_sub(latest) >= FORGET_AFTER;
@@ -59,8 +59,8 @@ pub(crate) struct LogBudget {
 }
 
 impl LogBudget {
-    /// Counts a line. If it is to be logged, returns the number of lines that were suppressed since
-    /// the last one.
+    /// Counts a line. If it should be logged, returns the number of lines suppressed since the last
+    /// logged one.
     pub(crate) fn take(&mut self, now: Duration, rate: RefillRate) -> Option<u64> {
         if self.bucket.take(now, rate) {
             return Some(std::mem::take(&mut self.suppressed));
@@ -78,7 +78,10 @@ mod tests {
     fn a_flood_for_a_day_leaves_few_lines_and_is_counted() {
         let mut budget = LogBudget::default();
         let seconds = (0..=86_400).map(Duration::from_secs);
-        let logged = Vec::from_iter(seconds.filter_map(|now| budget.take(now, STRANGER_RATE)));
+        let logged: Vec<u64> = seconds
+            .filter_map(|now| budget.take(now, STRANGER_RATE))
+            .collect();
+
         assert_eq!(logged.len(), 308);
         assert_eq!(logged.iter().sum::<u64>(), 86_401 - 308);
     }
@@ -90,12 +93,14 @@ mod tests {
             .filter_map(|n| limiter.count(at(n), "no answer"))
             .collect();
         assert_eq!(times, [1, 2, 3, 4, 8, 16, 32, 64]);
+
         assert_eq!(limiter.count(at(100), "another answer"), Some(1));
         assert_eq!(
             limiter.count(at(100 + 3600), "no answer"),
             Some(1),
             "after an hour of silence"
         );
+
         for n in 0..10_000 {
             assert_eq!(limiter.count(at(n), &n.to_string()), Some(1));
         }

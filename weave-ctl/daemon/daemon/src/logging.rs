@@ -1,5 +1,6 @@
-//! The log: Weave Net's lines, `INFO: 2026/01/31 12:00:00.000000 message` (cli.md 5), or one JSON
-//! object per line.
+//! Formats the daemon's log, either as Weave Net's lines, `INFO: 2026/01/31 12:00:00.000000
+//! message` (cli.md 5), or as one JSON object per line. `LineFormatter` also applies the rate
+//! limits, and records errors for `weave doctor`.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -179,8 +180,8 @@ fn plain(value: &Value) -> String {
 struct LogFields(Map<String, Value>);
 
 impl LogFields {
-    /// Returns the level of an event with these fields. The daemon's end can cut off any request,
-    /// which is no reason for a warning.
+    /// Returns the level at which to log an event with these fields. A warning about a request that
+    /// failed only because the daemon is stopping is downgraded to info.
     fn severity(&self, level: tracing::Level) -> tracing::Level {
         let error = self
             .0
@@ -228,8 +229,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for SpanFields {
     }
 }
 
-/// Child processes inherit `JOURNAL_STREAM` even if their output is redirected, so it names the
-/// stream: systemd.exec(5).
+/// Returns whether standard error is connected to the journal. Child processes inherit
+/// `JOURNAL_STREAM` even if their output is redirected, so its value is compared with the actual
+/// stream, as systemd.exec(5) recommends.
 fn is_stderr_the_journal() -> bool {
     let Ok(stderr) = nix::sys::stat::fstat(io::stderr()) else {
         return false;
@@ -241,7 +243,8 @@ fn is_stderr_the_journal() -> bool {
 /// Starts logging to standard error. With `run_dir`, errors also go to [`crate::last_error`].
 pub(crate) fn init(level: LevelFilter, format: LogFormat, run_dir: Option<PathBuf>) {
     let subscriber = tracing_subscriber::fmt()
-        // Internal errors would go to standard error too, and panic when the log's disk is full.
+        // Don't report internal errors. They would go to standard error too, and cause a panic when
+        // the log's disk is full.
         .log_internal_errors(false)
         .event_format(LineFormatter {
             format,
@@ -255,7 +258,7 @@ pub(crate) fn init(level: LevelFilter, format: LogFormat, run_dir: Option<PathBu
         .with_max_level(level)
         .finish()
         .with(SpanFields);
-    // Fails if a test starts a second daemon in one process.
+    // Ignore the error, which occurs when a test starts a second daemon in the same process.
     let _ = tracing::subscriber::set_global_default(subscriber);
 }
 

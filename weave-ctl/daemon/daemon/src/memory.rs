@@ -1,15 +1,15 @@
 //! Returns free memory to the kernel.
 //!
-//! glibc gives each thread a heap, and keeps each at the largest size that it has had. Tasks move
-//! between threads, so loading BPF programs or listing pods would sooner or later enlarge all of
-//! them.
+//! glibc gives each thread its own heap, and never shrinks a heap below its peak size. Tasks move
+//! between threads, so peaks such as loading BPF programs or listing pods would eventually enlarge
+//! every heap.
 
 use std::time::Duration;
 
 /// Time between two releases.
 const INTERVAL: Duration = Duration::from_secs(20);
-/// Size from which a free block, or the free end of a heap, is returned at once. glibc would raise
-/// this limit up to 64 MiB.
+/// Size above which a free block, or the free end of a heap, is returned to the kernel at once.
+/// Left alone, glibc would raise this threshold up to 64 MiB.
 const THRESHOLD: libc::c_int = 1 << 20;
 
 /// Configures the allocator. Call this before other threads start.

@@ -69,7 +69,7 @@ fn check_listeners(list: &str) -> Checked {
     list.split(',').try_for_each(usable::listener)
 }
 
-/// Checks that each subnet stands for real hosts, or for all addresses.
+/// Checks that each subnet contains usable host addresses, or means "all addresses".
 fn check_hosts(subnets: &weave_types::trusted::TrustedSubnets) -> Checked {
     subnets
         .texts()

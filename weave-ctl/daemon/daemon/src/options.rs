@@ -22,10 +22,10 @@ use crate::saved_password::SavedPassword;
 /// The configuration, and what a launch derives from it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LaunchOptions {
-    /// Options as the user has set them. Those that need no further parsing are only here.
+    /// Options as the user has set them. Options that need no further parsing are only stored here.
     pub config: Arc<weave_config::Config>,
-    /// Reason why the configuration file is refused, if the daemon runs with its last valid
-    /// content.
+    /// Reason why the configuration file was rejected, if the daemon is running with its last valid
+    /// content instead.
     pub file_error: Option<String>,
     /// Peer name; `None` to derive it from the bridge or the machine (control.md 8.2).
     pub name: Option<PeerName>,
@@ -39,18 +39,18 @@ pub struct LaunchOptions {
     pub managed: bool,
     /// Identifier of the `weave launch` invocation, passed again at each restart.
     pub launch: Option<String>,
-    /// Whether a standby process holds the sockets, and answers Docker while the daemon is not
+    /// Whether a standby process keeps the sockets open, and answers Docker while the daemon is not
     /// running.
     pub standby: bool,
     /// Use the password in the Secret of the Kubernetes cluster.
     pub follows_secret: bool,
     /// Network policy.
     pub policy: PolicyOptions,
-    /// Password that encrypts traffic between peers; never empty.
-    /// The daemon takes it at its start, which leaves `None` here.
+    /// Password that encrypts traffic between peers; never empty. The daemon moves it out at
+    /// startup, leaving `None` here.
     pub password: Option<Password>,
-    /// Whether the host must have a key, or must not; `None` if it takes one when its cluster moves
-    /// to keys.
+    /// Whether the host must have a host key, or must not. With `None`, it adopts one when its
+    /// cluster migrates to host keys.
     pub host_key: Option<bool>,
     /// Location in which the password is kept for the next start.
     pub saved_password: SavedPassword,
@@ -123,8 +123,8 @@ pub struct DnsOptions {
     pub domain: String,
     /// Listen address; `None` for the addresses that containers can reach.
     pub listen: Option<SocketAddrV4>,
-    /// Port of the server if it leaves port 53 to other programs. The daemon decides that at its
-    /// start.
+    /// Port that the server listens on if it leaves port 53 to other programs. The daemon decides
+    /// this at startup.
     pub redirected_port: Option<u16>,
     /// TTL of answers, in seconds.
     pub ttl: u32,

@@ -10,8 +10,8 @@ use tracing::{info, warn};
 use weave_node::PeerIdentity;
 use weave_types::name::PeerName;
 
-/// Prefix of the hashed system IDs. It is that of Weave Net, so that a migrated host derives the
-/// same name.
+/// Salt for hashing the system IDs. It is the same as Weave Net's, so that a migrated host derives
+/// the same name.
 const SALT: &[u8] = b"9oBJ0Jmip-";
 
 /// Sources of the peer name, by descending priority.
@@ -140,6 +140,7 @@ mod tests {
         assert_eq!(hash(MACHINE.as_bytes()).to_string(), "0a:39:ab:6e:42:c6");
         assert_eq!(hash(b"").to_string(), "d2:f6:2a:51:2b:8e");
         assert_eq!(hash(UUID.as_bytes()).to_string(), "f6:d5:8f:0a:75:fe");
+
         let (product, hypervisor) = ("sys/class/dmi/id/product_uuid", "sys/hypervisor/uuid");
         let both = "be:09:0b:d6:df:e7";
         assert_eq!(
@@ -150,6 +151,7 @@ mod tests {
             derived(&[("var/lib/dbus/machine-id", MACHINE), (hypervisor, UUID)]),
             both
         );
+
         let all = [
             ("etc/machine-id", MACHINE),
             ("var/lib/dbus/machine-id", "other"),
@@ -168,6 +170,7 @@ mod tests {
         let mut sources = sources(dir.path());
         let mut name =
             |s: &PeerNameSources<'_>| peer_name(s, &mut rng).map(|n| n.to_string()).unwrap();
+
         assert_eq!(name(&sources), "0a:39:ab:6e:42:c6");
         sources.bridge = Some([2, 0, 0, 0, 0, 1]);
         assert_eq!(name(&sources), "02:00:00:00:00:01");
@@ -183,6 +186,7 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(1);
         let mut name = || peer_name(&sources(dir.path()), &mut rng).unwrap();
         let (first, second) = (name(), name());
+
         assert_ne!(first, second);
         assert_eq!(first.to_bytes()[0] & 3, 2);
     }

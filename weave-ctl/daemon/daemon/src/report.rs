@@ -1,5 +1,5 @@
-//! Report for `/report`, `/status` and `/metrics`: that of the node, to which each other part adds
-//! its own.
+//! Builds the report for `/report`, `/status` and `/metrics`. It starts with the node's report, and
+//! each other part of the daemon adds its own state.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -1,6 +1,8 @@
-//! The store with which a host starts after `weave restore` (control.md 8.8). Whatever the host
-//! still knows is newer than the backup, and wins: the containers in the kernel, and its own store
-//! if that is intact.
+//! Builds the store that a host starts with after `weave restore` (control.md 8.8).
+//!
+//! `merge` combines the backup with what the host still knows: the containers in the kernel
+//! (`PresentInterfaces`), and its own store if that is intact. Both are newer than the backup, so
+//! they take precedence.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -32,7 +34,7 @@ pub struct PresentInterfaces {
 }
 
 impl PresentInterfaces {
-    /// Asks the kernel.
+    /// Reads the current ports and bridge addresses from the kernel.
     ///
     /// # Errors
     /// If the interfaces cannot be listed.
@@ -49,8 +51,9 @@ impl PresentInterfaces {
     }
 }
 
-/// Returns the store of a restored host, which is on hold. `local` is the store that the host has
-/// now.
+/// Merges a backup with the host's current state. `local` is the store that the host has now. The
+/// result is marked as restored, so the host waits for confirmation before it resumes normal
+/// operation.
 ///
 /// # Errors
 /// If a store has invalid values.
@@ -60,13 +63,14 @@ pub fn merge(
     interfaces: &PresentInterfaces,
     credentials: Option<&Credentials>,
 ) -> Result<StoreSnapshot, StoreError> {
-    let old = backup.load()?;
+    let mut old = backup.load()?;
     let mut taken = drop_ended_containers(&mut backup, &old, &interfaces.ports);
 
     let mut current = StoredState::default();
     if let Some(local) = local {
         let stored = local.load()?;
-        // A store without a ring may be the empty one of a start after the loss.
+        // Ignore a local store without a ring, which may just be the empty one created by a start
+        // after the data loss.
         if stored
             .ipam
             .as_ref()
@@ -88,7 +92,41 @@ pub fn merge(
             .map(|cidr| cidr.ip()),
     );
 
-    for exposed in old.exposed {
+    merge_settings(&mut current, &mut old, &taken);
+    backup.set_exposed(&current.exposed);
+    backup.set_services(&current.services);
+
+    if let Some(ipam) = merge_addresses(old.ipam, current.ipam, &taken, &interfaces.on_bridge) {
+        backup.set_ipam(ipam)?;
+    }
+
+    if let Some(mut identity) = current.identity.or(old.identity) {
+        // Clear the instance number, so that the daemon chooses a new one. With the old one,
+        // neighbours would mistake this host for a restart of the original, which may still be
+        // running.
+        identity.instance = 0;
+        backup
+            .values
+            .insert(PeerIdentity::KEY.to_owned(), serde_json::json!(identity));
+    }
+
+    // Mark the store as cleanly stopped, or a backup of a running daemon would look like a crash.
+    backup.set_flag(STOPPED, "yes");
+
+    let hosts = credentials.map_or_else(|| remembered_peers(&backup), |ours| ours.roster.names());
+    // If an earlier restore is still unconfirmed, keep its list of hosts. Hosts learnt since then
+    // may have come from a revoked admin.
+    backup
+        .values
+        .entry(RestoreHold::KEY.to_owned())
+        .or_insert(RestoreHold::value(hosts));
+    Ok(backup)
+}
+
+/// Moves the exposed addresses and the services from `old`, the backup, to `current`. Services whose
+/// port is in use are skipped, and so are addresses that are now `taken`.
+fn merge_settings(current: &mut StoredState, old: &mut StoredState, taken: &BTreeSet<IpAddr>) {
+    for exposed in std::mem::take(&mut old.exposed) {
         match current
             .exposed
             .iter_mut()
@@ -99,9 +137,8 @@ pub fn merge(
             None => current.exposed.push(exposed),
         }
     }
-    backup.set_exposed(&current.exposed);
 
-    for service in old.services {
+    for service in std::mem::take(&mut old.services) {
         if current
             .services
             .iter()
@@ -110,37 +147,13 @@ pub fn merge(
             current.services.push(service);
         }
     }
-    backup.set_services(&current.services);
-
-    if let Some(ipam) = merge_addresses(old.ipam, current.ipam, &taken, &interfaces.on_bridge) {
-        backup.set_ipam(ipam)?;
-    }
-
-    if let Some(mut identity) = current.identity.or(old.identity) {
-        // The daemon chooses a new one. With the old one, neighbours would take this host for a
-        // restart of an original that still runs.
-        identity.instance = 0;
-        backup
-            .values
-            .insert(PeerIdentity::KEY.to_owned(), serde_json::json!(identity));
-    }
-
-    // A backup of a running daemon would look like a crash.
-    backup.set_flag(STOPPED, "yes");
-
-    let hosts = credentials.map_or_else(|| remembered_peers(&backup), |ours| ours.roster.names());
-    // A host that is already on hold may have heard of further hosts from a revoked admin.
-    backup
-        .values
-        .entry(RestoreHold::KEY.to_owned())
-        .or_insert(RestoreHold::value(hosts));
-    Ok(backup)
 }
 
-/// Removes the records and names of the containers that have ended since the backup. Returns the
-/// addresses about which the backup is wrong: theirs, and those of later containers, which the
-/// daemon claims at its start. An ended container would otherwise release an address that a later
-/// one uses.
+/// Removes the records and names of containers that have exited since the backup. Otherwise such a
+/// container would release an address that a newer one now uses.
+///
+/// Returns the addresses for which the backup is outdated: those of the exited containers, and
+/// those of newer containers, which the daemon claims at startup.
 fn drop_ended_containers(
     backup: &mut StoreSnapshot,
     old: &StoredState,
@@ -193,24 +206,26 @@ fn merge_addresses(
         .flat_map(|record| &record.cidrs)
         .map(|cidr| cidr.addr)
         .collect();
-    let mut add = |mut new: OwnedRecord| {
+
+    // Record the bridge's addresses first. A restored host removes them from the bridge until the
+    // restore is confirmed, possibly before the daemon has seen them.
+    let of_bridge = OwnedRecord {
+        id: EXPOSE.into(),
+        is_container: false,
+        cidrs: on_bridge.to_vec(),
+    };
+    let of_backup = old_records.into_values().map(|mut record| {
+        record.cidrs.retain(|cidr| !taken.contains(&cidr.ip()));
+        record
+    });
+
+    for mut new in std::iter::once(of_bridge).chain(of_backup) {
         new.cidrs.retain(|cidr| recorded.insert(cidr.addr));
         match records.iter_mut().find(|record| record.id == new.id) {
             Some(record) => record.cidrs.extend(new.cidrs),
             None if new.cidrs.is_empty() => {}
             None => records.push(new),
         }
-    };
-
-    // The hold takes these off the bridge, perhaps before the daemon has seen them.
-    add(OwnedRecord {
-        id: EXPOSE.into(),
-        is_container: false,
-        cidrs: on_bridge.to_vec(),
-    });
-    for mut record in old_records.into_values() {
-        record.cidrs.retain(|cidr| !taken.contains(&cidr.ip()));
-        add(record);
     }
 
     state.owned = (0..).zip(records).collect();

@@ -1,5 +1,5 @@
-//! The password of a host between its runs (control.md 8.3). Each directory holds a complete copy,
-//! so that the loss of one does not open the host.
+//! Stores the password of a host between runs (control.md 8.3). Each directory contains a complete
+//! copy, so that losing one does not leave the host without a password.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -66,7 +66,7 @@ impl SavedPassword {
     /// Saves the passwords in all directories that can be written.
     ///
     /// # Errors
-    /// Fails if one of them cannot.
+    /// Fails if any directory cannot be written.
     pub fn save(&self, passwords: &Passwords) -> io::Result<()> {
         let mut replaced = self.replaced();
         replaced.extend(passwords.previous.as_ref().map(hash));
@@ -85,7 +85,7 @@ impl SavedPassword {
     /// Removes all files that can be removed.
     ///
     /// # Errors
-    /// Fails if one of them cannot.
+    /// Fails if any file cannot be removed.
     pub fn forget(&self) -> io::Result<()> {
         let mut result = Ok(());
         for file in self.files() {
@@ -134,7 +134,7 @@ fn write(path: &Path, password: &Password) -> io::Result<()> {
 }
 
 fn remove(path: &Path) -> io::Result<()> {
-    // On a read-only disk, removing fails even for a file that does not exist.
+    // Check for the file first, because on a read-only disk even removing a missing file fails.
     match path.symlink_metadata() {
         Ok(_) => fs::remove_file(path),
         Err(_) => Ok(()),

@@ -27,7 +27,7 @@ impl NodeStorage {
             Save::LearntAddresses(changes) => self.store.save_ipam_or_delay(changes)?,
             Save::Updates(updates) => {
                 if let Some(Some(peers)) = updates.get(KNOWN_PEERS_KEY) {
-                    // The copy is needed only if the store is lost too.
+                    // Ignore a failure, because this copy is only needed if the store is lost too.
                     let _ = weave_os::file::replace(&self.peers_file, peers.to_string());
                 }
                 self.store.save_updates(updates);
@@ -45,7 +45,8 @@ impl NodeStorage {
         Ok(())
     }
 
-    /// Returns the result for the node. Fails only if the node cannot go back to the saved state.
+    /// Performs a save, and returns the result to pass to the node. The outer error means that the
+    /// saved state could not be read back, so the node cannot roll back.
     fn execute(&self, save: &Save) -> anyhow::Result<Result<(), SaveFailure>> {
         let Err(error) = self.save(save) else {
             return Ok(Ok(()));

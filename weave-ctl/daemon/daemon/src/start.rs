@@ -13,26 +13,27 @@ mod settings;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 use weave_api::http;
 use weave_api::launched::LaunchedOptions;
 use weave_compat::http::StatusSource;
 use weave_dns_server::server::DnsServer;
+use weave_docker::service::RunningDockerServices;
 use weave_endpoints::control::ControlPlane;
 use weave_inspect::Inspector;
 use weave_membership::passwords::Passwords;
 use weave_mesh::crypto::Password;
 use weave_netlink::Netlink;
 use weave_node::{HostKey, Node};
-use weave_node_handle::NodeHandle;
-use weave_reconciler::{GuardedHost, HostHandle};
+use weave_node_handle::{NodeHandle, NodeInbox};
+use weave_reconciler::{GuardedHost, HostHandle, PathDriver, RunningHost};
 use weave_services::Services;
 use weave_store::Store;
 
@@ -49,13 +50,13 @@ use crate::option_warnings::{absent_addresses, absent_resolv_conf};
 use crate::options::LaunchOptions;
 use crate::report::Reporter;
 use crate::saver::NodeStorage;
-use crate::standby::StandbyLink;
+use crate::standby::{ServingGuard, StandbyLink};
 use crate::watchdog::Watchdog;
 
 /// Limit of open files for this process.
 const MAX_OPEN_FILES: u64 = 65_536;
-/// Lowest limit with which the daemon starts. With much less, BPF programs do not load, and
-/// containers have no policy.
+/// Lowest limit on open files that the daemon accepts. With far fewer, BPF programs fail to load,
+/// and containers are left without policy.
 const MIN_OPEN_FILES: u64 = 1024;
 /// Time for which an ephemeral host tries to give up its lease when it stops.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -92,55 +93,9 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
     let is_service =
         std::env::var_os("INVOCATION_ID").is_some() && std::os::unix::process::parent_id() == 1;
     let is_supervised = is_service || options.launch.is_some();
-    let ended = runtime.block_on(async {
-        let mut signals = SignalHandlers::new(&options)?;
-        let (standby, connect) = StandbyLink::new(options.paths.clone(), is_supervised);
-        let watchdog = Watchdog::start(standby.clone())?;
-        if options.standby {
-            watchdog
-                .cover_start(tokio::task::spawn_blocking(connect))
-                .await??;
-        } else {
-            drop(connect);
-        }
+    let ended = runtime.block_on(run_with_restarts(&mut options, is_supervised));
 
-        let store = Arc::new(Store::open(
-            options.paths.data_dir.join(weave_store::FILE_NAME),
-        )?);
-        let mut passwords = take_passwords(&mut options);
-
-        // A new peer name or a first password ends the daemon, and starts another one in this
-        // process.
-        loop {
-            let daemon = run_once(
-                options.clone(),
-                &mut passwords,
-                &store,
-                &mut signals,
-                &standby,
-                &watchdog,
-            );
-            let reason = watchdog.cover_start(Box::pin(daemon)).await?;
-
-            options.password = signals.first_password.take();
-            if options.password.is_some() {
-                tracing::info!("=== restarting with a password ===");
-                passwords = take_passwords(&mut options);
-            } else if reason == ExitReason::Renamed {
-                tracing::info!("=== restarting with another peer name ===");
-            } else {
-                let is_restarted = signals.is_terminated && is_supervised;
-                standby
-                    .exit(is_restarted || reason == ExitReason::HandOver)
-                    .await;
-                crate::last_error::clear(&options.paths.run_dir);
-                return anyhow::Ok(is_restarted);
-            }
-            options.resume = true;
-        }
-    });
-
-    // A blocked name lookup may keep a thread busy.
+    // Don't wait long for the runtime's threads, because a blocked name lookup may keep one busy.
     runtime.shutdown_timeout(Duration::from_millis(100));
 
     // `weave stop` sends SIGINT. After SIGTERM, the supervisor or systemd must see that signal as
@@ -155,9 +110,60 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Takes the password out of the options, because it may change at run time, and saves it for the
-/// next start. Without one, the saved password is removed: `launch` has made sure that the user
-/// wants this.
+/// Runs the daemon, and restarts it within this process after a new peer name or a first password.
+/// Returns whether it ended on SIGTERM under a supervisor, which must then see that signal.
+async fn run_with_restarts(
+    options: &mut LaunchOptions,
+    is_supervised: bool,
+) -> anyhow::Result<bool> {
+    let mut signals = SignalHandlers::new(options)?;
+    let (standby, connect) = StandbyLink::new(options.paths.clone(), is_supervised);
+    let watchdog = Watchdog::start(standby.clone())?;
+    if options.standby {
+        watchdog
+            .cover_start(tokio::task::spawn_blocking(connect))
+            .await??;
+    } else {
+        drop(connect);
+    }
+
+    let store = Arc::new(Store::open(
+        options.paths.data_dir.join(weave_store::FILE_NAME),
+    )?);
+    let mut passwords = take_passwords(options);
+
+    loop {
+        let daemon = run_once(
+            options.clone(),
+            &mut passwords,
+            &store,
+            &mut signals,
+            &standby,
+            &watchdog,
+        );
+        let reason = watchdog.cover_start(Box::pin(daemon)).await?;
+
+        options.password = signals.first_password.take();
+        if options.password.is_some() {
+            tracing::info!("=== restarting with a password ===");
+            passwords = take_passwords(options);
+        } else if reason == ExitReason::Renamed {
+            tracing::info!("=== restarting with another peer name ===");
+        } else {
+            let is_restarted = signals.is_terminated && is_supervised;
+            standby
+                .exit(is_restarted || reason == ExitReason::HandOver)
+                .await;
+            crate::last_error::clear(&options.paths.run_dir);
+            return Ok(is_restarted);
+        }
+        options.resume = true;
+    }
+}
+
+/// Moves the password out of the options, because it may change at run time, and saves it for the
+/// next start. If there is no password, the saved one is removed. `launch` has already checked that
+/// the user intends this.
 fn take_passwords(options: &mut LaunchOptions) -> Option<Passwords> {
     let saved = &options.saved_password;
     let given = options.password.take();
@@ -206,20 +212,23 @@ struct SignalHandlers {
     sigterm_reason: ExitReason,
     /// Whether SIGTERM has been received.
     is_terminated: bool,
-    /// Queue for a password that the cluster has got since the start.
-    passwords: (mpsc::Sender<Password>, mpsc::Receiver<Password>),
+    /// Queue for the first password, if the Kubernetes cluster sets one after the daemon has started.
+    password_sender: mpsc::Sender<Password>,
+    password_receiver: mpsc::Receiver<Password>,
     /// Password with which the daemon has to start again.
     first_password: Option<Password>,
 }
 
 impl SignalHandlers {
     fn new(options: &LaunchOptions) -> anyhow::Result<Self> {
+        let (password_sender, password_receiver) = mpsc::channel(1);
         Ok(Self {
             hand_over: signal(SignalKind::user_defined1())?,
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
             is_terminated: false,
-            passwords: mpsc::channel(1),
+            password_sender,
+            password_receiver,
             first_password: None,
             sigterm_reason: match options.kubernetes {
                 Some(_) => ExitReason::HandOver,
@@ -236,7 +245,7 @@ impl SignalHandlers {
                 self.sigterm_reason
             }
             _ = self.hand_over.recv() => ExitReason::HandOver,
-            Some(password) = self.passwords.1.recv() => {
+            Some(password) = self.password_receiver.recv() => {
                 self.first_password = Some(password);
                 ExitReason::HandOver
             }
@@ -270,8 +279,8 @@ impl DaemonResources {
                 weave_docker::service::PreparedDockerServices::new(docker_settings(options))
                     .await?;
 
-            // Docker disables a managed plugin whose socket is late, and loading BPF takes long on
-            // a busy host.
+            // Open the plugin socket before loading the BPF programs, which is slow on a busy host.
+            // Docker disables a managed plugin whose socket appears late.
             if options.config.plugin_v2 {
                 docker.listen()?;
             }
@@ -301,8 +310,8 @@ impl DaemonResources {
     }
 }
 
-/// Runs one daemon, from its options to its end. `passwords` are updated with the changes that it
-/// has made.
+/// Runs the daemon once, from startup to shutdown. On return, `passwords` reflects any password
+/// change made meanwhile.
 async fn run_once(
     mut options: LaunchOptions,
     passwords: &mut Option<Passwords>,
@@ -321,28 +330,13 @@ async fn run_once(
 
     let host_key = crate::host_key::at_start(&options, store, passwords.is_some())?;
     let mut tasks = JoinSet::new();
-    let mut is_encrypted = passwords.is_some();
-    if let HostKey::Saved(credentials) = &host_key {
-        is_encrypted = true;
-        if let Some(own) = credentials.own() {
-            options.name = Some(own.name);
-            // The admission signs the nickname, and commands such as `revoke` trust no other.
-            options.nickname.clone_from(&own.nickname);
-        }
-        listeners::leave_dns_port_free(&mut options, &nl).await;
-    }
+    let is_encrypted = passwords.is_some() || matches!(host_key, HostKey::Saved(_));
+    apply_host_key(&mut options, &host_key, &nl).await;
 
     let saved = SavedState::load(&options, store, &nl, bridge.as_ref(), is_encrypted).await?;
     let initial =
         InitialPeers::choose(&mut options, &saved, matches!(host_key, HostKey::Saved(_)))?;
-
-    for line in absent_addresses(&options)
-        .into_iter()
-        .map(|absent| absent.to_string())
-        .chain(absent_resolv_conf(&options))
-    {
-        tracing::warn!(error = %line, "a launch option does not fit this host");
-    }
+    warn_about_options(&options);
 
     let (handle, mut inbox) = weave_node_handle::channel();
     let port_conflicts = PortConflicts::default();
@@ -380,22 +374,11 @@ async fn run_once(
     };
     let containers = ContainerAdapters::new(&options, control, saved.stored.attached, docker);
 
-    // The node learns the state of the host before anything else.
     let endpoints = containers.endpoints.clone();
     let starting = prepared.run(started, dns_handle.clone(), move |port| {
         endpoints.port_vanished(port)
     });
-    let mut starting = std::pin::pin!(starting);
-    let (mut host_tasks, paths) = loop {
-        tokio::select! {
-            running = &mut starting => break running?,
-            Some(input) = inbox.next() => node.handle(time_since(started), input),
-        }
-    };
-
-    while let Some(input) = inbox.try_next() {
-        node.handle(time_since(started), input);
-    }
+    let (mut host_tasks, paths) = start_host(starting, &mut node, &mut inbox, started).await?;
 
     let trusted = options.config.trusted_subnets.clone();
     let mut connections = Connections::new(
@@ -412,16 +395,10 @@ async fn run_once(
     };
     tasks.spawn(connections.accept(listeners.mesh, udp));
 
-    let storage = NodeStorage {
-        store: Arc::clone(store),
-        password: options.saved_password.clone(),
-        data_dir: options.paths.data_dir.clone(),
-        peers_file: crate::data_loss::peers_file(&options.paths, is_encrypted),
-    };
-
-    let daemon = Daemon::new((node, started), inbox, connections, paths, storage)?;
+    let storage = node_storage(&options, store, is_encrypted);
+    let daemon = Daemon::new(node, started, inbox, connections, paths, storage)?;
     let (stop, stopped) = watch::channel(None);
-    let mut running = tokio::spawn(daemon.run(watchdog.clone(), reason(stopped.clone())));
+    let running = tokio::spawn(daemon.run(watchdog.clone(), reason(stopped.clone())));
 
     let domain = options.dns.as_ref().map(|dns| dns.domain.as_str());
     let endpoints = containers.endpoints.clone();
@@ -459,10 +436,12 @@ async fn run_once(
     });
     let (status, servers) = serve_http(
         listeners.http,
-        (reporter, joined),
+        reporter,
+        joined,
         &containers,
         &stopped,
-        (&mut tasks, is_encrypted),
+        &mut tasks,
+        is_encrypted,
     );
 
     if let Some(settings) = options.kubernetes.clone() {
@@ -478,7 +457,7 @@ async fn run_once(
             readiness,
             secret: options
                 .follows_secret
-                .then(|| (password, signals.passwords.0.clone())),
+                .then(|| (password, signals.password_sender.clone())),
         }));
     }
 
@@ -488,7 +467,8 @@ async fn run_once(
     };
     write_launch_file(&options.paths.run_dir, |run_dir| launched.write(run_dir));
 
-    // If the request fails, the loop has ended by itself and returns the reason.
+    // If this request fails, the loop has already ended by itself, and its reason is picked up
+    // below.
     let mut docker = None;
     let mut serving = None;
     if handle.started().await.is_ok() {
@@ -501,40 +481,16 @@ async fn run_once(
         weave_docker::service::write_restart_sentinel();
     }
 
-    let ended = tokio::select! {
-        ended = &mut running => Ok(ended),
-        error = host_tasks.failure() => return Err(error),
-        reason = signals.next() => Err(reason),
+    let stop_sequence = StopSequence {
+        is_ephemeral,
+        host: &host,
+        node: &handle,
+        serving,
+        stop: &stop,
+        docker: docker.as_ref().map(|(docker, _)| docker),
     };
-    if matches!(ended, Err(ExitReason::Stop)) && is_ephemeral {
-        leave(&host, &handle).await;
-    }
-
-    drop(serving);
-    stop.send_replace(Some(
-        ended.as_ref().err().copied().unwrap_or(ExitReason::Stop),
-    ));
-    if let Some((docker, _)) = &docker {
-        docker.begin_stop();
-    }
-
-    let ended = match ended {
-        Ok(ended) => ended,
-        Err(_) => {
-            tracing::info!("=== received SIGINT/SIGTERM ===");
-            let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
-            running.await
-        }
-    };
-    let reason = ended.context("the daemon's loop has failed")??;
-
-    if let Err(error) = store.set_flag(STOPPED, "yes") {
-        tracing::warn!(
-            %error, "cannot save that the daemon has stopped; the next launch will assume a crash"
-        );
-    }
-    // Last attempt to save delayed changes.
-    store.recover();
+    let reason = wait_for_exit(running, &mut host_tasks, signals, stop_sequence).await?;
+    save_final_state(store);
     inventory.update();
 
     let host_stopped = host_tasks.stop(reason == ExitReason::HandOver).await;
@@ -546,11 +502,128 @@ async fn run_once(
         dns.stop().await;
     }
 
-    // The tasks are awaited, so that the mesh port is closed before the next daemon opens it.
+    // Wait for the tasks to end, so that the mesh port is closed before the next daemon opens it.
     tasks.shutdown().await;
     tracing::info!("*** exiting");
     passwords.clone_from(&handshake_config.borrow().passwords);
     host_stopped.map(|()| reason)
+}
+
+/// Adjusts the options of a host that has a saved host key.
+async fn apply_host_key(options: &mut LaunchOptions, host_key: &HostKey, nl: &Netlink) {
+    let HostKey::Saved(credentials) = host_key else {
+        return;
+    };
+
+    if let Some(own) = credentials.own() {
+        options.name = Some(own.name);
+        // Use the nickname that is signed in the admission, because commands such as `revoke`
+        // trust no other.
+        options.nickname.clone_from(&own.nickname);
+    }
+    listeners::leave_dns_port_free(options, nl).await;
+}
+
+/// Logs a warning for each option that names an address or a file that this host does not have.
+fn warn_about_options(options: &LaunchOptions) {
+    for line in absent_addresses(options)
+        .into_iter()
+        .map(|absent| absent.to_string())
+        .chain(absent_resolv_conf(options))
+    {
+        tracing::warn!(error = %line, "a launch option does not fit this host");
+    }
+}
+
+/// Waits for the host's tasks to start, and passes their reports to the node meanwhile. The node
+/// thereby learns the state of the host before any other input.
+async fn start_host(
+    starting: impl Future<Output = anyhow::Result<(RunningHost, PathDriver)>>,
+    node: &mut Node,
+    inbox: &mut NodeInbox,
+    started: Instant,
+) -> anyhow::Result<(RunningHost, PathDriver)> {
+    let mut starting = std::pin::pin!(starting);
+    let running = loop {
+        tokio::select! {
+            running = &mut starting => break running?,
+            Some(input) = inbox.next() => node.handle(time_since(started), input),
+        }
+    };
+
+    while let Some(input) = inbox.try_next() {
+        node.handle(time_since(started), input);
+    }
+    Ok(running)
+}
+
+/// Returns the places in which the node's state is saved.
+fn node_storage(options: &LaunchOptions, store: &Arc<Store>, is_encrypted: bool) -> NodeStorage {
+    NodeStorage {
+        store: Arc::clone(store),
+        password: options.saved_password.clone(),
+        data_dir: options.paths.data_dir.clone(),
+        peers_file: crate::data_loss::peers_file(&options.paths, is_encrypted),
+    }
+}
+
+/// The parts of the daemon that are told first when it stops.
+struct StopSequence<'a> {
+    /// Whether the host has to give up its lease when it is stopped.
+    is_ephemeral: bool,
+    host: &'a HostHandle,
+    node: &'a NodeHandle,
+    /// Dropping this hands the sockets back to the standby process.
+    serving: Option<ServingGuard>,
+    /// Tells the loop and the HTTP servers to stop.
+    stop: &'a watch::Sender<Option<ExitReason>>,
+    docker: Option<&'a RunningDockerServices>,
+}
+
+/// Waits for a signal or for the end of the loop, begins the shutdown, and returns once the loop
+/// has ended. Fails at once if a task that manages the host fails.
+async fn wait_for_exit(
+    mut running: JoinHandle<anyhow::Result<ExitReason>>,
+    host_tasks: &mut RunningHost,
+    signals: &mut SignalHandlers,
+    sequence: StopSequence<'_>,
+) -> anyhow::Result<ExitReason> {
+    let ended = tokio::select! {
+        ended = &mut running => Ok(ended),
+        error = host_tasks.failure() => return Err(error),
+        reason = signals.next() => Err(reason),
+    };
+    if matches!(ended, Err(ExitReason::Stop)) && sequence.is_ephemeral {
+        leave(sequence.host, sequence.node).await;
+    }
+
+    drop(sequence.serving);
+    sequence.stop.send_replace(Some(
+        ended.as_ref().err().copied().unwrap_or(ExitReason::Stop),
+    ));
+    if let Some(docker) = sequence.docker {
+        docker.begin_stop();
+    }
+
+    let ended = match ended {
+        Ok(ended) => ended,
+        Err(_) => {
+            tracing::info!("=== received SIGINT/SIGTERM ===");
+            let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
+            running.await
+        }
+    };
+    ended.context("the daemon's loop has failed")?
+}
+
+/// Records that the daemon has stopped cleanly, and makes a last attempt to save delayed changes.
+fn save_final_state(store: &Store) {
+    if let Err(error) = store.set_flag(STOPPED, "yes") {
+        tracing::warn!(
+            %error, "cannot save that the daemon has stopped; the next launch will assume a crash"
+        );
+    }
+    store.recover();
 }
 
 /// Gives up the addresses of an ephemeral host, and asks the admin to remove the host. If that
@@ -567,13 +640,16 @@ async fn leave(host: &HostHandle, node: &NodeHandle) {
     }
 }
 
-/// Starts the HTTP servers for control, status and metrics. Returns their source, and their tasks.
+/// Starts the HTTP servers for control, status and metrics. Returns the source of their reports,
+/// and their tasks.
 fn serve_http(
     listeners: [Vec<Pending<weave_http::Listener>>; 4],
-    (reporter, joined): (Reporter, watch::Receiver<http::Readiness>),
+    reporter: Reporter,
+    joined: watch::Receiver<http::Readiness>,
     containers: &ContainerAdapters,
     stopped: &watch::Receiver<Option<ExitReason>>,
-    (tasks, is_encrypted): (&mut JoinSet<()>, bool),
+    tasks: &mut JoinSet<()>,
+    is_encrypted: bool,
 ) -> (StatusSource, JoinSet<()>) {
     let control = settings::control(&reporter.options, &reporter.node, reporter.dns.clone());
     let reporter = Arc::new(reporter);

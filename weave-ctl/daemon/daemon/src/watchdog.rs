@@ -1,7 +1,8 @@
 //! Heartbeats that show whether the daemon makes progress (control.md 8.7).
 //!
-//! The loop feeds the watchdog once a second. A thread passes that on to the standby process, and
-//! to systemd or the supervisor, which kill the daemon after [`TIMEOUT`] without a heartbeat.
+//! The daemon's main loop feeds the watchdog once a second. The watchdog's thread then sends a
+//! heartbeat to the standby process, and to systemd or the supervisor, which kill the daemon after
+//! [`TIMEOUT`] without one.
 //!
 //! On an overloaded host a single step can take longer than that, and a new daemon would only have
 //! to repeat it. So a thread that computes, or waits for a processor or a disk, counts as progress
@@ -23,15 +24,16 @@ pub const INTERVAL: Duration = Duration::from_secs(1);
 /// Time without a heartbeat after which the daemon counts as hung. `weave.service` has the same
 /// value.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
-/// Environment variable by which the supervisor says that standard input is a socket, on which it
-/// expects one byte for each heartbeat.
+/// Environment variable that the supervisor sets when the daemon's standard input is a socket to
+/// the supervisor. The daemon writes one byte to that socket for each heartbeat.
 pub const SUPERVISOR_VARIABLE: &str = "WATCHDOG_ON_STDIN";
-/// Time after which a start, or a turn of the loop, counts as hung even if the daemon is busy.
+/// Time after which startup, or one iteration of the main loop, counts as hung even if the daemon
+/// is busy.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy)]
 struct WatchdogState {
-    /// Time until which the start may send heartbeats; `None` once the loop runs.
+    /// Time until which heartbeats are sent during startup; `None` once the main loop runs.
     start_deadline: Option<Instant>,
     has_lost_supervisor: bool,
 }
@@ -43,7 +45,7 @@ impl WatchdogState {
     }
 }
 
-/// Handle of the thread.
+/// Handle of the thread that sends the heartbeats.
 #[derive(Clone)]
 pub(crate) struct Watchdog {
     progress: SyncSender<()>,
@@ -65,14 +67,15 @@ impl Watchdog {
         Ok(Self { progress, state })
     }
 
-    /// Reports a turn of the loop. Never blocks.
+    /// Reports that the main loop has completed an iteration. Never blocks.
     pub(crate) fn feed(&self) {
         self.state.send_modify(|state| state.start_deadline = None);
         let _ = self.progress.try_send(());
     }
 
-    /// Runs `work`, and sends heartbeats until the loop takes over, unless `work` blocks its
-    /// thread. Waits for other programs have timeouts of their own.
+    /// Runs the startup future `work`, and sends heartbeats until the main loop takes over. The
+    /// heartbeats stop if `work` blocks its thread. They continue while it waits for another program,
+    /// because such waits have their own timeouts.
     pub(crate) async fn cover_start<T>(&self, mut work: impl Future<Output = T> + Unpin) -> T {
         self.state
             .send_modify(|state| state.start_deadline = Some(Instant::now() + BUSY_TIMEOUT));
@@ -87,7 +90,7 @@ impl Watchdog {
         work.await
     }
 
-    /// Returns why the daemon is unprotected, for the report.
+    /// Returns a message for the status report if nothing would restart the daemon after a crash.
     pub(crate) fn failure(&self) -> Option<String> {
         let text = "the process weave-supervise has ended, so nothing would restart the daemon. Run 'weave restart'";
         self.state
@@ -114,7 +117,8 @@ fn relay(reports: &Receiver<()>, state: &watch::Sender<WatchdogState>, standby: 
             continue;
         }
 
-        // While the loop is late, the standby process answers Docker and the containers.
+        // The standby process gets no heartbeat while the main loop is merely busy, so that it takes
+        // over answering Docker and the containers.
         if has_report || state.borrow().is_starting() {
             standby.heartbeat();
         }
@@ -123,8 +127,8 @@ fn relay(reports: &Receiver<()>, state: &watch::Sender<WatchdogState>, standby: 
         if has_supervisor && send(libc::STDIN_FILENO, &[0], flags) == Err(Errno::EPIPE) {
             state.send_modify(|state| state.has_lost_supervisor = true);
         }
-        // systemd's watchdog begins when the service is ready; until then its start timeout has the
-        // same role.
+        // systemd's watchdog only starts once the service is ready. Until then the start timeout
+        // applies, so extend that too.
         let extension = NotifyState::ExtendTimeoutUsec(TIMEOUT.as_micros() as u32);
         if sd_notify::watchdog_enabled().is_some() {
             let _ = sd_notify::notify(&[NotifyState::Watchdog, extension]);

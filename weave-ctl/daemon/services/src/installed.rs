@@ -52,7 +52,7 @@ pub(super) struct InstalledServices {
     /// Interfaces as of the latest [`InstalledServices::read_host`].
     links: Vec<Link>,
     relays: BTreeMap<Frontend, Relay>,
-    /// Results of [`reply_route::ensure`] with their time, by interface index, server and protocol.
+    /// Cached results of [`reply_route::ensure`], keyed by interface index, target and protocol.
     reply_routes: BTreeMap<(u32, SocketAddr, Protocol), ReplyRoute>,
     /// Addresses from which this host reaches the targets.
     sources: BTreeMap<IpAddr, IpAddr>,
@@ -103,14 +103,15 @@ impl InstalledServices {
 
     pub(super) async fn read_host(&mut self) -> Result<HostState, NetError> {
         if self.node.started().await.is_err() {
-            // The daemon is stopping, and may not know the networks. The rules must stay as they
-            // are.
+            // The daemon is stopping and may never have loaded the networks. Never return, so that the
+            // rules stay as they are.
             return std::future::pending().await;
         }
 
         self.links = self.nl.links().await?;
         let mut addresses = underlay::addresses(&self.nl).await?;
-        // A service that listened on an internal network would give its containers a way out.
+        // Leave out addresses on internal networks. A service listening there would let their
+        // containers reach the outside.
         addresses.retain(|(_, ip)| !self.is_internal(*ip));
 
         Ok(HostState {
@@ -201,8 +202,8 @@ impl InstalledServices {
         }
     }
 
-    /// Returns whether a path leads to a container. The gateway of a named network reaches only
-    /// those of this host.
+    /// Returns whether a route leads to the target container, either through the weave bridge or through
+    /// the gateway of a named network. A gateway only reaches containers on this host.
     fn leads_to(&self, path: &underlay::UnderlayPath, target: IpAddr) -> bool {
         let is_gateway = self
             .links
@@ -222,7 +223,8 @@ impl InstalledServices {
             .find(|link| has_address(link, target.ip()));
         let mut routed = Vec::new();
 
-        // An internal network drops replies to addresses outside its subnet.
+        // These connections are masqueraded, so they need no reply route. On an internal network they
+        // have to be, because it drops replies to addresses outside its subnet.
         if service.kind == ServiceDirection::Import
             || service.masquerade
             || self.is_internal(target.ip())
@@ -254,8 +256,8 @@ impl InstalledServices {
         routed
     }
 
-    /// Carries the plans out, and adds failures of single services to their status. `keep_rules`:
-    /// leaves the NAT rules of the previous daemon in place.
+    /// Carries out the plans, and records the failures of individual services in their status. With
+    /// `keep_rules`, the NAT rules of the previous daemon are left in place.
     pub(super) async fn apply(
         &mut self,
         plans: &mut [ServicePlan],

@@ -1,16 +1,15 @@
 //! Exported, imported and routed ports (`weave service`, docs/reference/services.md).
 //!
-//! One task owns the list of services. Each service has a `targets` task that looks its targets up
-//! and `probe`s them. From their findings `plan` decides where connections go, and `installed` puts
-//! that into the kernel and into the `relay`s. Without services no task wakes up.
+//! One task owns the list of services, and `Services` is its handle. Each service has further tasks
+//! that look up its targets (`targets`) and check their health (`probe`). Without services, no task
+//! wakes up.
 //!
 //! # Design
 //!
-//! One task owns the services (docs/reference/services.md) of a host
-//! (`weave-ctl/daemon/services/src/lib.rs`). Other tasks look up and probe their targets. A pure
-//! function decides for each address and protocol whether the kernel's NAT or a relay in the daemon
-//! forwards it. After each change the nftables table is replaced, and UDP flows to former targets
-//! are deleted from connection tracking.
+//! From the results of those tasks, a pure function (`plan`) decides for each listen address and
+//! protocol whether connections are forwarded by the kernel's NAT or by a proxy in the daemon
+//! (`relay`). After each change, `installed` replaces the nftables table, and deletes UDP flows to
+//! former targets from connection tracking.
 #![forbid(unsafe_code)]
 
 mod installed;
@@ -40,8 +39,8 @@ use self::targets::{TargetResolver, WatchedService};
 
 /// Interval at which the addresses, routes and settings of the host are read again.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Time after the start during which the rules of the previous daemon stay while a target has no
-/// address: names arrive from other peers only after the connections are made.
+/// Time after startup during which the previous daemon's rules are kept while any target is
+/// unresolved. The names of containers on other hosts only arrive once the peers have connected.
 const START_GRACE: Duration = Duration::from_secs(20);
 /// Maximum time for which a command waits for the first lookup of its targets.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -68,7 +67,7 @@ pub struct Services {
 
 impl Services {
     /// Returns the handle, and the task, which restores the saved services and runs until aborted.
-    /// `domain` is that of WeaveDNS.
+    /// `domain` is the WeaveDNS domain.
     pub fn new(
         node: &NodeHandle,
         host: &HostHandle,
@@ -152,7 +151,7 @@ impl ServiceWorker {
             .then(|| Instant::now() + START_GRACE);
 
         loop {
-            // The status shows the error, and the next turn tries again.
+            // An error appears in the status, and the next iteration tries again.
             let _ = self.refresh().await;
             let is_used = !self.services.is_empty();
             tokio::select! {
@@ -210,7 +209,7 @@ impl ServiceWorker {
 
         if done.is_err() {
             self.services = old;
-            // The first error is reported.
+            // Roll back. If that fails too, the caller still gets the original error.
             let _ = self.refresh().await;
         }
 

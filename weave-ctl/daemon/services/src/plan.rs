@@ -66,8 +66,8 @@ impl HostState {
         }
     }
 
-    /// Returns the interfaces to other machines that a service does not name, although it names
-    /// one.
+    /// Returns the external interfaces on which a service must not accept clients. For a service that
+    /// is bound to one interface, these are all the others; otherwise there are none.
     fn shut_interfaces(&self, service: &Service) -> BTreeSet<String> {
         let ListenScope::Interface(named) = &service.listen.place else {
             return BTreeSet::new();
@@ -99,9 +99,9 @@ pub(super) enum TargetRoute {
 pub(super) struct ServicePlan {
     /// Interfaces whose clients the kernel forwards.
     pub(super) interfaces: BTreeSet<String>,
-    /// Whether clients at other interfaces are served too.
+    /// Whether clients that arrive on interfaces outside `interfaces` are served too.
     pub(super) is_public: bool,
-    /// Exceptions from `is_public`.
+    /// Interfaces whose clients are not served even if `is_public` is set.
     pub(super) shut_interfaces: BTreeSet<String>,
     pub(super) frontends: BTreeMap<Frontend, FrontendTargets>,
     pub(super) status: ServiceStatus,
@@ -226,7 +226,8 @@ impl ServicePlanner<'_> {
         address: SocketAddr,
     ) -> Option<NatDestination> {
         let keeps_client = match self.routes.get(&address)? {
-            // The bridge sends no frame from the overlay back into it.
+            // An import's clients arrive on the bridge, which never forwards a frame from the overlay
+            // back to the overlay. Only the relay can serve them.
             TargetRoute::Overlay(_) if self.service.kind == ServiceDirection::Import => {
                 return None;
             }
@@ -293,7 +294,7 @@ impl ServicePlanner<'_> {
         all
     }
 
-    /// Returns whether any IPv4 address, or else any IPv6 address, of a target is up.
+    /// Returns whether any of the addresses in the family selected by `is_ipv4` is up.
     fn is_family_up(&self, addresses: &BTreeSet<SocketAddr>, is_ipv4: bool) -> bool {
         addresses
             .iter()

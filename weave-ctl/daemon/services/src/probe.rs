@@ -13,7 +13,7 @@ use super::relay::{connect_udp, tcp_socket};
 /// Time limit of a probe. The kernel needs 3 s to report that an address is unreachable.
 const TIME_LIMIT: Duration = Duration::from_secs(4);
 
-/// Reasons why an address is down for each protocol. The default is "up".
+/// The error that the latest probe of an address got, for each protocol. `None` means up.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct TargetHealth {
     tcp: Option<ErrorKind>,

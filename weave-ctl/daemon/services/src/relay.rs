@@ -51,8 +51,8 @@ pub(super) struct Relay {
     /// Addresses to which new connections go in turn.
     pub(super) targets: watch::Sender<Vec<SocketAddr>>,
     _task: JoinSet<()>,
-    /// The rules that lead to the port outlive the daemon, so no other program may get it during a
-    /// restart.
+    /// Keeps the port open across a restart. The firewall rules that redirect to it outlive the daemon,
+    /// so another program that bound it would receive the service's clients.
     _claim: SocketClaim,
 }
 
@@ -188,8 +188,8 @@ impl Drop for RelaySession {
     }
 }
 
-/// Lets a socket's packets pass the rules for the bridge's addresses, and the ingress rules of this
-/// host's containers.
+/// Marks a socket's packets as trusted, so that they bypass the firewall rules for the bridge's
+/// addresses and the ingress policy of this host's containers.
 fn trust(socket: &impl AsRawFd) -> io::Result<()> {
     let priority = mark::TRUSTED.cast_signed();
     sockopt::set(socket, libc::SOL_SOCKET, libc::SO_PRIORITY, priority)
@@ -275,7 +275,8 @@ impl Drop for UdpClient {
 async fn relay_replies(
     mut session: RelaySession,
     server: Arc<UdpSocket>,
-    (listener, client): (Arc<UdpSocket>, SocketAddr),
+    listener: Arc<UdpSocket>,
+    client: SocketAddr,
     used: Arc<Notify>,
 ) {
     let replies = async {
@@ -285,7 +286,7 @@ async fn relay_replies(
                 () = sleep(UDP_IDLE) => return,
                 ready = server.ready(Interest::READABLE) => if ready.is_err() { return },
             }
-            // Idle sessions hold no buffer.
+            // Allocate the buffer for each reply, so that idle sessions use little memory.
             let mut reply = Vec::with_capacity(MAX_DATAGRAM);
             if server.try_recv_buf(&mut reply).is_ok() {
                 let _ = listener.send_to(&reply, client).await;
@@ -333,7 +334,8 @@ async fn serve_udp(listener: Arc<UdpSocket>, mut balancer: Balancer) {
             let replies = relay_replies(
                 session,
                 server.clone(),
-                (listener.clone(), client),
+                listener.clone(),
+                client,
                 used.clone(),
             );
             let replies = tasks.spawn(async move {
@@ -350,7 +352,7 @@ async fn serve_udp(listener: Arc<UdpSocket>, mut balancer: Balancer) {
 
         if let Some(known) = known {
             known.used.notify_one();
-            // UDP may lose datagrams.
+            // A failed send is ignored, like any other lost datagram.
             let _ = known.server.send(&datagram).await;
             clients.insert(client, known);
         }

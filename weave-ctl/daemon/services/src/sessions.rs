@@ -8,7 +8,7 @@ pub(super) type Client = (u16, IpAddr);
 
 /// Sessions by client. When the table is full, a session is evicted: the busiest service is chosen,
 /// then its busiest client network, then the busiest address in that network, which loses its
-/// oldest session. So no client can shut others out, even with any number of IPv6 addresses.
+/// oldest session. So no client can crowd others out, even with any number of IPv6 addresses.
 pub(super) struct RelaySessionTable<T> {
     capacity: usize,
     /// Number of sessions so far, which is the latest ID.
@@ -18,7 +18,8 @@ pub(super) struct RelaySessionTable<T> {
     sizes: [BTreeMap<Client, usize>; 3],
 }
 
-/// Returns the keys of a client's service, of its /24 or /64 there, and of itself.
+/// Returns the keys of the three groups that a client belongs to: its service, its /24 or /64 subnet
+/// within that service, and its own address.
 fn groups((port, address): Client) -> [Client; 3] {
     let network = match address {
         IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() >> 8 << 8).into(),
@@ -102,23 +103,28 @@ mod tests {
             |n| (80, format!("fd00:9::{n:x}")),
             |n| (81, format!("fd00:9:{n:x}::1")),
         ];
+
         for flood in floods {
             let mut sessions = RelaySessionTable::new(10);
             let client = (80, "fd00::1".parse().unwrap());
             let mut ids = vec![sessions.add(client, ()), sessions.add(client, ())];
+
             for (port, address) in (0..100).map(flood) {
                 sessions.add((port, address.parse().unwrap()), ());
             }
             ids.push(sessions.add(client, ()));
+
             assert!(
                 ids.iter()
                     .all(|id| sessions.by_client.contains_key(&(client, *id)))
             );
             assert_eq!(sessions.by_client.len(), 10);
 
-            for (client, id) in Vec::from_iter(sessions.by_client.keys().copied()) {
+            let remaining: Vec<_> = sessions.by_client.keys().copied().collect();
+            for (client, id) in remaining {
                 sessions.remove(client, id);
             }
+
             assert!(sessions.sizes.iter().all(BTreeMap::is_empty));
         }
     }

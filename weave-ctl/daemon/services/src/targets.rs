@@ -35,7 +35,7 @@ const MAX_ADDRESSES: usize = 128;
 /// Addresses of a target, or the reason why it has none.
 type Lookup = Result<BTreeSet<SocketAddr>, String>;
 
-/// Knowledge about the targets of one service.
+/// Latest lookup and probe results for the targets of one service.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TargetFindings {
     /// Lookups that have finished, by the position of their target.
@@ -145,7 +145,7 @@ impl TargetResolver {
                 publish(Err(ambiguous.to_string()));
             } else if answers.is_empty() {
                 if due <= Instant::now() {
-                    // Known addresses outlast a failure of Docker or of the name servers.
+                    // Keep the last known addresses if Docker or the name servers fail.
                     let outside = self.lookup_outside_weave_dns(kind, &target.host).await;
                     fallback = outside.unwrap_or_else(|why| fallback.or(Err(why)));
                     due = Instant::now() + INTERVAL;
@@ -188,8 +188,8 @@ impl TargetResolver {
         }
     }
 
-    /// Returns the answers for a name. After a start, it waits for those that other hosts have yet
-    /// to send.
+    /// Returns WeaveDNS's answers for a name. Shortly after startup, first waits for records that other
+    /// hosts are still expected to send.
     async fn lookup_in_weave_dns(
         &self,
         kind: ServiceDirection,
@@ -199,7 +199,7 @@ impl TargetResolver {
             return Ok(Vec::new());
         };
         if self.node.started().await.is_err() {
-            // The daemon is stopping, and the rules must stay as they are.
+            // The daemon is stopping. Never return, so that the rules stay as they are.
             return std::future::pending().await;
         }
 
@@ -208,7 +208,8 @@ impl TargetResolver {
         }
 
         let found = self.node.zone().lookup(host, domain);
-        // With host keys, no other host decides what a name such as `localhost` means here.
+        // In a cluster with host keys, an import uses only this host's containers for a name outside the
+        // WeaveDNS domain. Otherwise another host could hijack a name such as `localhost`.
         if kind == ServiceDirection::Import
             && strip_domain(host, domain).is_none()
             && self.has_host_keys()
@@ -224,8 +225,8 @@ impl TargetResolver {
         self.node.zone().read().members.is_some()
     }
 
-    /// Looks up a name that WeaveDNS lacks. The outer error means that no reliable answer is
-    /// available now; the inner one, that the name does not exist.
+    /// Looks up a name that WeaveDNS does not know. The outer error means that no reliable answer is
+    /// available now. The inner error means that the name does not exist.
     async fn lookup_outside_weave_dns(
         &self,
         kind: ServiceDirection,

@@ -38,7 +38,7 @@ const REVERSE_IPV6: &[u8] = b"\x03ip6\x04arpa\0";
 pub struct LocalDomain {
     pub(crate) domain: Box<[u8]>,
     ttl: u32,
-    /// True inside a container in which Docker's DNS server knows other names.
+    /// Whether the server runs inside a container that also uses Docker's embedded DNS server.
     beside_docker: bool,
 }
 
@@ -66,7 +66,7 @@ impl LocalDomain {
 
     /// Returns the settings for a server inside a container that also has Docker's DNS server.
     /// Docker allows dots in the names of containers, so every name is tried in the local domain:
-    /// `db.example.com` also stands for `db.example.com.weave.local`. Unknown names are forwarded
+    /// `db.example.com` also matches `db.example.com.weave.local`. Unknown names are forwarded
     /// to Docker's server.
     #[must_use]
     pub(crate) fn beside_docker(self) -> Self {
@@ -150,7 +150,7 @@ enum AnswerSource {
     OtherServer,
     /// The querier is only on internal networks, and may not ask other servers.
     Nobody,
-    /// It depends on what the zone still lacks.
+    /// Not known yet, because the zone is still incomplete or an upstream lookup is needed first.
     Undecided,
 }
 
@@ -160,10 +160,10 @@ pub(crate) struct ResponseBuilder<R> {
     local: LocalDomain,
     rng: R,
     chosen: Vec<ZoneAnswer>,
-    /// Whether the last query skips Docker's server, which would only pass it on, or answer with
-    /// another project's container.
+    /// Whether the last query should go directly to the upstream servers. Docker's server would either
+    /// just forward it, or wrongly answer with a container of another project.
     pub(crate) bypasses_docker: bool,
-    /// Outside names that the last query waits for.
+    /// External names that must be looked up upstream before the last query can be answered.
     pub(crate) unchecked: Vec<OutsideName>,
     /// Egress rules of the client, if it has any.
     pub(crate) rules: Option<std::sync::Arc<weave_policy::domains::NameRules>>,
@@ -209,7 +209,7 @@ impl<R: Rng> ResponseBuilder<R> {
         }
 
         match Query::read(request) {
-            // The networks of the clients are not known yet either.
+            // Right after startup the clients' subnets are unknown too, so wait instead of refusing.
             Ok(_) if matches!(zone.gaps, ZoneGaps::Everything) => QueryVerdict::Delay,
             Ok(query) if query.header.flags & wire::QR == 0 => {
                 put_head(out, query.header, query.question, rcode::REFUSED);
@@ -263,7 +263,8 @@ impl<R: Rng> ResponseBuilder<R> {
         QueryVerdict::Forward
     }
 
-    /// Collects the answers for a lower-cased name (control.md 2.9).
+    /// Decides who answers for a lower-cased name, and collects the zone's matching records in
+    /// `self.chosen` (control.md 2.9).
     fn find(
         &mut self,
         name: &[u8],
@@ -292,7 +293,8 @@ impl<R: Rng> ResponseBuilder<R> {
 
         let rivals = outside.rivals(zone, wanted, querier, rules, &self.chosen);
         if !rivals.unchecked.is_empty() {
-            // Docker's server would take a replica on this host for the outside name.
+            // If a container on this host has the name, Docker's server would answer with that container.
+            // Ask the upstream servers directly whether the name also exists outside the cluster.
             self.bypasses_docker = zone.containers.has_name(wanted.head);
             self.unchecked = rivals.unchecked;
             return AnswerSource::Undecided;
@@ -412,7 +414,8 @@ impl<R: Rng> ResponseBuilder<R> {
     }
 }
 
-/// Writes the response that Docker gives to a container on internal networks for an outside name.
+/// Writes SERVFAIL for an external name that a container on internal networks only has asked for.
+/// Docker responds in the same way.
 fn put_no_exit(query: &Query<'_>, out: &mut Vec<u8>) -> QueryVerdict {
     put_head(out, query.header, query.question, rcode::SERVFAIL);
     QueryVerdict::Refused

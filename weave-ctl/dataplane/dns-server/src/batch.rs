@@ -135,8 +135,8 @@ fn address_space() -> Vec<u8> {
     nix::cmsg_space!(libc::in_pktinfo)
 }
 
-/// Sends responses without blocking. Those that the kernel does not accept at once are dropped,
-/// which UDP allows.
+/// Sends responses without blocking. A response that the kernel does not accept at once is dropped,
+/// and its client will retry.
 pub(crate) fn send(
     socket: &impl AsRawFd,
     mut endpoints: &[DatagramEndpoints],
@@ -172,7 +172,7 @@ pub(crate) fn send(
         let flags = MsgFlags::MSG_DONTWAIT;
         let sent = sendmmsg(socket, &mut headers, &buffers, &clients, &control, flags);
 
-        // An error concerns the first datagram, which is skipped.
+        // `sendmmsg` only fails if it cannot send the first datagram, so skip that one and go on.
         let done = sent.map_or(1, |sent| sent.count().max(1));
         endpoints = &endpoints[done..];
         answers = &answers[done..];

@@ -66,7 +66,8 @@ pub(crate) struct ResponseCache {
 impl ResponseCache {
     /// Stores a response if it may be cached.
     pub(crate) fn put(&mut self, key: Key, answer: &Arc<[u8]>, now: u64) {
-        /// Keys can outlive their entries, and so are not covered by [`MAX_BYTES`].
+        /// Maximum length of a key, in bytes. Keys can stay in `order` after their entry is gone, where
+        /// [`MAX_BYTES`] no longer accounts for them.
         const MAX_KEY: usize = 512;
 
         if key.len() > MAX_KEY {
@@ -88,7 +89,8 @@ impl ResponseCache {
         self.order.push_back((key.clone(), self.number));
         self.entries.insert(key, entry);
 
-        // Keys of removed entries stay in `order` until they reach its front.
+        // Evict the oldest entries while the cache is too large. Keys of removed entries stay in `order`
+        // until they reach its front, so also limit its length.
         while self.bytes > MAX_BYTES || self.order.len() > 2 * self.entries.len() + 16 {
             let Some((key, number)) = self.order.pop_front() else {
                 break;
@@ -161,7 +163,7 @@ fn lifetime(answer: &[u8]) -> Option<u32> {
         }
     }
 
-    // A negative response without SOA has no lifetime (RFC 2308, 5).
+    // A negative response without an SOA record must not be cached (RFC 2308, 5).
     (!negative || has_soa).then_some(shortest)
 }
 
@@ -229,6 +231,7 @@ mod tests {
             let data = RData::A(A(Ipv4Addr::new(192, 0, 2, 1)));
             message.add_answer(Record::from_rdata(name(host), *ttl, data));
         }
+
         change(&mut message);
         message.to_vec().unwrap().into()
     }
@@ -307,6 +310,7 @@ mod tests {
                 "{ttls:?}"
             );
         }
+
         let missing = response("a.example.", &[], |m| {
             missing(m);
             m.add_authority(soa(60, 60));
@@ -318,6 +322,7 @@ mod tests {
     fn responses_get_the_clients_id_and_case_and_remaining_ttl() {
         let mut key = Vec::new();
         assert!(put_key(&request("A.Example.", 1), Transport::Udp, &mut key));
+
         let mut cache = ResponseCache::default();
         let answer = response("a.example.", &[60, 90], |m| {
             let _ = m.set_edns(Edns::new());
@@ -336,12 +341,14 @@ mod tests {
         let (entry, age) = cache.get(&key, 159).unwrap();
         let mut out = Vec::new();
         put_answer(&entry, &asked, age, &mut out);
+
         let message = Message::from_vec(&out).unwrap();
         assert_eq!(message.metadata.id, 0x4321);
         assert_eq!(message.queries[0].name.to_ascii(), "a.eXAMPLE.");
         let ttls: Vec<u32> = message.answers.iter().map(|record| record.ttl).collect();
         assert_eq!(ttls, [1, 31]);
         assert!(message.edns.is_some());
+
         assert!(cache.get(&key, 160).is_none() && cache.bytes == 0);
     }
 
@@ -349,12 +356,14 @@ mod tests {
     fn size_is_limited() {
         let mut cache = ResponseCache::default();
         let mut key = Vec::new();
+
         for i in 0..60_000 {
             let host = format!("n{}.example.", i % 50_000);
             assert!(put_key(&request(&host, 1), Transport::Udp, &mut key));
             cache.put(key.as_slice().into(), &response(&host, &[60; 4], |_| {}), 0);
             assert!(cache.bytes <= MAX_BYTES && cache.order.len() <= 2 * cache.entries.len() + 16);
         }
+
         assert!(cache.get(&key, 1).is_some() && cache.entries.len() > 1000);
         let bytes: usize = cache
             .entries
@@ -362,6 +371,7 @@ mod tests {
             .map(|(key, entry)| size(key, &entry.answer))
             .sum();
         assert_eq!(cache.bytes, bytes);
+
         cache.clear();
         assert!(cache.get(&key, 1).is_none());
     }

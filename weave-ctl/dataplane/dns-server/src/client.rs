@@ -1,4 +1,7 @@
 //! DNS client for `weave dns-lookup`, `weave ping` and `weave policy check`.
+//!
+//! `lookup` asks one server for the addresses of a name, and `lookup_with` tries several servers in
+//! turn. Both use UDP first, and retry over TCP if the response is truncated.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -12,15 +15,16 @@ use crate::upstream::{query_over_tcp, query_over_udp};
 use crate::wire::{self, DnsResponse, rcode};
 use weave_names::zone;
 
-/// Time limit for an answer, and number of attempts.
+/// Time limit for one attempt at a query.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of times that a query is sent over UDP before giving up.
 const ATTEMPTS: usize = 3;
 
 /// Effect of a container's query on WeaveDNS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LookupMode {
-    /// The query acts like one from a program: it opens the addresses that rules allow, and appears
-    /// in flows.
+    /// The query acts like one from a program in the container: the addresses in the answer are allowed
+    /// if an egress rule names them, and the lookup appears in `weave flows`.
     Real,
     /// The query has no effect, provided that a [`crate::dry_run::DryRun`] exists.
     DryRun,
@@ -60,7 +64,7 @@ pub fn servers_in(resolv_conf: &str) -> Vec<SocketAddr> {
 /// As [`lookup`], with several servers, each of which has `limit` to answer.
 ///
 /// # Errors
-/// Those of the last server, with its address.
+/// If all servers fail. The error is the last server's, and includes its address.
 pub async fn lookup_with(
     servers: &[SocketAddr],
     name: &Hostname,
@@ -145,10 +149,12 @@ mod tests {
         let mut answer = Message::response(sent.metadata.id, sent.metadata.op_code);
         answer.add_query(query.clone());
         answer.metadata.truncation = !whole;
+
         for last in 1..=if whole { 3 } else { 1 } {
             let data = RData::A(A::new(10, 32, 0, last));
             answer.add_answer(Record::from_rdata(query.name().clone(), 1, data));
         }
+
         answer.to_vec().unwrap()
     }
 
@@ -163,6 +169,7 @@ mod tests {
             }
         };
         let server = udp.local_addr().unwrap();
+
         tokio::spawn(async move {
             let mut buffer = [0; 512];
             let (length, from) = udp.recv_from(&mut buffer).await.unwrap();
@@ -172,6 +179,7 @@ mod tests {
                 .await
                 .unwrap();
         });
+
         tokio::spawn(async move {
             let (mut stream, _) = tcp.accept().await.unwrap();
             let mut question = vec![0; stream.read_u16().await.unwrap().into()];
@@ -183,6 +191,7 @@ mod tests {
                 .unwrap();
             stream.write_all(&answer).await.unwrap();
         });
+
         let found = lookup(server, &"web".parse().unwrap()).await.unwrap();
         assert_eq!(found, [1, 2, 3].map(|last| Ipv4Addr::new(10, 32, 0, last)));
     }
@@ -191,6 +200,7 @@ mod tests {
     async fn only_a_name_that_does_not_exist_has_no_addresses() {
         let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let name = "web".parse().unwrap();
+
         for (code, is_error) in [
             (ResponseCode::NXDomain, false),
             (ResponseCode::Refused, true),
@@ -204,10 +214,12 @@ mod tests {
                 let answer = Message::error_msg(sent.id, sent.op_code, code);
                 udp.send_to(&answer.to_vec().unwrap(), from).await.unwrap();
             };
+
             let (found, ()) = tokio::join!(
                 query(udp.local_addr().unwrap(), &name, wire::A, LookupMode::Real),
                 serve
             );
+
             assert_eq!(found.is_err(), is_error, "{code}");
         }
     }

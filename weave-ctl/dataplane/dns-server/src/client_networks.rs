@@ -32,14 +32,14 @@ pub struct HostAddresses {
     pub own: BTreeSet<Ipv4Addr>,
     /// Subnets of Docker's default bridge and of weave's networks.
     pub clients: Vec<ClientSubnet>,
-    /// Other bridges that lead only to containers, whose sources nobody checks.
+    /// Other bridges that lead only to containers, but on which source addresses are not verified.
     pub unchecked_bridges: BridgeAddresses,
 }
 
 /// Addresses of bridges, by interface index.
 pub type BridgeAddresses = BTreeMap<u32, BTreeSet<IpAddr>>;
 
-/// Subnet whose addresses are answered.
+/// Subnet whose addresses may query the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientSubnet {
     pub subnet: IpNetwork,
@@ -55,7 +55,8 @@ pub struct SecondaryClient {
     pub interface: u32,
     /// Address of the same container on a weave network.
     pub weave_address: Ipv4Addr,
-    /// Whether the interface is known to lead to the outside. Docker describes its own networks.
+    /// Whether the interface is known to lead to the outside. For Docker's own networks, that comes from
+    /// Docker's description of the network instead.
     #[serde(default)]
     pub is_exit: bool,
 }
@@ -149,8 +150,9 @@ impl ClientNetworks {
             || (arrival.source.is_loopback() && arrival.is_through(LOOPBACK_INTERFACE))
     }
 
-    /// Returns the sender of a query from an unknown source. It must not get the view of a
-    /// container whose address it forges.
+    /// Returns the client for a query that `identify` has rejected. If the source address belongs to a
+    /// local container or to the host, it is forged, and is replaced so that the sender cannot resolve
+    /// names as that container.
     fn stranger(&self, arrival: &QueryArrival) -> DnsClient {
         let is_forged =
             self.is_nearby(arrival.source) || self.secondary.contains_key(&arrival.source);

@@ -12,16 +12,18 @@ use std::time::Instant;
 use tokio::sync::Mutex;
 use weave_policy::domains::{Clients, DnsRestriction, NameRules};
 
-/// Maximum number of vacated addresses that are told apart.
+/// Maximum number of vacated addresses that are remembered individually. Beyond that, they are
+/// replaced by a single time, `DnsClientTable::horizon`.
 const MAX_VACATED: usize = 4096;
 
 /// Sender of a query.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum QuerySender {
-    /// Whoever had this source address when the query arrived, which it did at this time or later.
+    /// A query to the host's server: its source address, and the earliest time at which it can have
+    /// arrived.
     At(IpAddr, Instant),
-    /// Container in which a server has run since this time, with its weave address if that is
-    /// known.
+    /// A query to a server inside a container: the container's weave address if known, and the time at
+    /// which that server started.
     Inside(Option<IpAddr>, Instant),
 }
 
@@ -39,9 +41,11 @@ pub(crate) enum QueryAdmission {
 pub(crate) struct RestrictedClient {
     pub(crate) address: IpAddr,
     pub(crate) rules: Arc<NameRules>,
-    /// Listed name for the same containers as the unlisted name of the query.
+    /// A name in the client's rules that resolves to the same containers as the queried name. Only set
+    /// if the rules do not list the queried name itself.
     pub(crate) synonym: Option<String>,
-    /// Held by the client's one query that waits for the kernel.
+    /// Lock that lets only one of the client's queries at a time wait for its addresses to be allowed
+    /// in the kernel.
     pub(crate) turn: Arc<Mutex<()>>,
 }
 
@@ -55,13 +59,14 @@ pub(crate) struct DnsClientTable {
     turns: BTreeMap<u32, Arc<Mutex<()>>>,
     /// Time at which each address was last taken from a restricted port.
     vacated: BTreeMap<IpAddr, Instant>,
-    /// Until this time, any address that no port has now may have been vacated.
+    /// Time before which `vacated` is incomplete. An older query from an address that no port has now
+    /// may come from a container that has ended, so it is not answered.
     horizon: Option<Instant>,
 }
 
 impl DnsClientTable {
-    /// Creates the table of a host that has no rules, or else is yet to learn those of an earlier
-    /// daemon.
+    /// Creates an empty table. With `awaits_policy`, an earlier daemon has left egress rules behind, and
+    /// all queries wait until `set` provides them.
     pub(crate) fn new(awaits_policy: bool) -> Self {
         Self {
             current: (!awaits_policy).then(Clients::new),
@@ -99,13 +104,14 @@ impl DnsClientTable {
         self.current = Some(clients);
     }
 
-    /// Returns whether any query may have to be judged by the time of its arrival.
+    /// Returns whether the decision about a query can depend on when it arrived.
     pub(crate) fn needs_arrival_times(&self) -> bool {
         self.has_restricted || self.horizon.is_some() || !self.vacated.is_empty()
     }
 
-    /// Returns the addresses of the clients whose lookups are, or may be, limited like a sandbox's;
-    /// `None` while they are unknown.
+    /// Returns the addresses of the sandboxes, which are clients that may only resolve the names in
+    /// their rules. Clients whose rules are still unknown are included. Returns `None` while the
+    /// clients themselves are unknown.
     pub(crate) fn sandboxes(&self) -> Option<Vec<IpAddr>> {
         let sandboxes =
             self.current
@@ -144,8 +150,8 @@ impl DnsClientTable {
                     Some(address) => self.vacated.get(&address),
                     None => self.vacated.values().max(),
                 };
-                // The container is attached, so its port is yet to be reported, or has been
-                // deleted.
+                // The container is attached but has no port in the table, so the port is either not reported
+                // yet or already deleted. Make the query wait if that port could have rules.
                 if self.has_restricted || vacated >= Some(&started) {
                     QueryAdmission::Unknown
                 } else {
@@ -199,6 +205,7 @@ mod tests {
     #[test]
     fn a_query_that_has_outlived_its_container_gets_the_rights_of_no_other() {
         let [before, end, after] = times();
+
         for successor in [
             Clients::new(),
             clients(2, DnsRestriction::None),
@@ -208,12 +215,14 @@ mod tests {
                 let mut table = DnsClientTable::new(false);
                 table.set(predecessor, before);
                 table.set(successor.clone(), end);
+
                 let has_ended = |address, at| {
                     matches!(
                         table.admit(QuerySender::At(address, at)),
                         QueryAdmission::Ended
                     )
                 };
+
                 assert!(has_ended(ADDRESS, before));
                 assert!(!has_ended(ADDRESS, after) && !has_ended(OTHER, before));
             }
@@ -225,8 +234,10 @@ mod tests {
         let [arrived, labelled, _] = times();
         let mut table = DnsClientTable::new(false);
         table.set(clients(1, DnsRestriction::Unknown), arrived);
+
         let sender = QuerySender::At(ADDRESS, arrived);
         assert!(matches!(table.admit(sender), QueryAdmission::Unknown));
+
         table.set(clients(1, DnsRestriction::None), labelled);
         assert!(matches!(table.admit(sender), QueryAdmission::Unrestricted));
     }
@@ -236,12 +247,15 @@ mod tests {
         let earlier = Instant::now();
         let [now, ..] = times();
         let mut table = DnsClientTable::new(true);
+
         assert!(matches!(
             table.admit(QuerySender::At(OTHER, now)),
             QueryAdmission::Unknown
         ));
+
         table.set(clients(1, DnsRestriction::None), now);
         let admit = |address, arrived| table.admit(QuerySender::At(address, arrived));
+
         assert!(matches!(admit(OTHER, earlier), QueryAdmission::Ended));
         assert!(matches!(admit(OTHER, now), QueryAdmission::Unrestricted));
         assert!(matches!(
@@ -256,6 +270,7 @@ mod tests {
         let mut table = DnsClientTable::new(false);
         table.set(with_rules(1), started);
         table.set(Clients::new(), end);
+
         for address in [Some(ADDRESS), None] {
             let admit = |started| table.admit(QuerySender::Inside(address, started));
             assert!(matches!(admit(started), QueryAdmission::Unknown));

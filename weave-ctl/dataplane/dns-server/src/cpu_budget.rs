@@ -12,7 +12,7 @@ use nix::time::{ClockId, clock_gettime};
 
 use crate::upstream::lock;
 
-/// In the long run, a container gets one part in this many of one processor.
+/// Over time, a container gets at most `1 / SHARE_DIVISOR` of one processor.
 const SHARE_DIVISOR: u32 = 4;
 /// Time for which a container can save up its share. A burst gets a whole processor for a quarter
 /// of this.
@@ -21,7 +21,7 @@ const SAVING_TIME: Duration = Duration::from_secs(4);
 /// Token bucket of processor time.
 #[derive(Debug)]
 pub(crate) struct CpuBudget {
-    /// Time at which all work so far will have been earned.
+    /// Time at which the container's share will have paid for all the work done so far.
     earned_at: Mutex<Instant>,
 }
 

@@ -1,5 +1,6 @@
-//! Queries that have to wait: for the zone after a start (see [`weave_names::gaps`]), for a check
-//! of outside names, for their client's egress rules, or for Docker's server.
+//! Queries that cannot be answered at once. A query may have to wait for the zone to fill after
+//! startup (see [`weave_names::gaps`]), for an upstream lookup that shows whether its name also
+//! exists outside the cluster, for its client's egress rules, or for Docker's server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,20 +8,21 @@ use std::time::Duration;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use tokio::time::{Instant, sleep};
+use weave_names::containers::DnsClient;
 
 use super::answer::{QueryVerdict, ResponseBuilder, put_error, put_servfail};
 use super::client_networks::QueryArrival;
-use super::clients::QueryAdmission;
+use super::clients::{QueryAdmission, RestrictedClient};
 use super::server::DnsServerState;
 use super::tcp::resolve_upstream;
 use crate::wire::rcode;
 
-/// Maximum number of held UDP queries of one server. Further ones are dropped, and their clients
+/// Maximum number of waiting UDP queries of one server. Further ones are dropped, and their clients
 /// repeat them.
 pub(crate) const MAX_DELAYED: usize = 1024;
-/// Interval at which a held query is tried again.
+/// Interval at which a waiting query is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Time after which a held query fails. Only a start that hangs takes longer.
+/// Time after which a waiting query fails. Only a startup that hangs takes this long.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Query with its sender.
@@ -30,110 +32,180 @@ pub(crate) struct DnsRequest {
     pub(crate) arrival: QueryArrival,
 }
 
-/// Returns the response to a query as soon as it is known; nothing if there is to be none.
-pub(crate) async fn answer(shared: &DnsServerState, mut request: DnsRequest) -> Vec<u8> {
-    let mut builder = ResponseBuilder::new(
+/// Result of one attempt to answer a waiting query.
+enum Attempt {
+    /// The response is complete. It is empty if the query gets none.
+    Finished,
+    Retry,
+}
+
+/// A query that is tried repeatedly until its response is known.
+struct WaitingQuery<'a> {
+    shared: &'a DnsServerState,
+    request: DnsRequest,
+    builder: ResponseBuilder<SmallRng>,
+    response: Vec<u8>,
+    /// Response that Docker's server gave in the previous attempt.
+    from_docker: Option<Vec<u8>>,
+}
+
+/// Returns the response to a query as soon as it is known. An empty result means that no response
+/// must be sent.
+pub(crate) async fn answer(shared: &DnsServerState, request: DnsRequest) -> Vec<u8> {
+    let builder = ResponseBuilder::new(
         shared.local.clone(),
         SmallRng::seed_from_u64(rand::random()),
     );
-    let mut out = Vec::new();
-    let deadline = Instant::now() + TIMEOUT;
-    let mut from_docker = None;
+    let mut query = WaitingQuery {
+        shared,
+        request,
+        builder,
+        response: Vec::new(),
+        from_docker: None,
+    };
 
+    let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
-        let unconfirmed = from_docker.take();
-        let client = shared.identify(&request.arrival);
-        let admission = shared.admit(&shared.zone.read(), client.querier, &request.arrival);
+        if let Attempt::Finished = query.attempt().await {
+            return query.response;
+        }
+    }
+
+    shared.counters.count(QueryVerdict::Failed);
+    put_servfail(&query.request.message, &mut query.response);
+    query.response
+}
+
+impl WaitingQuery<'_> {
+    /// Checks the query against its client's current egress rules, and tries to answer it.
+    async fn attempt(&mut self) -> Attempt {
+        let shared = self.shared;
+        let unconfirmed = self.from_docker.take();
+        let client = shared.identify(&self.request.arrival);
+        let admission = shared.admit(&shared.zone.read(), client.querier, &self.request.arrival);
         let mut restricted = match admission {
             QueryAdmission::Unrestricted => None,
             QueryAdmission::Restricted(restricted) => Some(restricted),
-            QueryAdmission::Ended => return Vec::new(),
+            QueryAdmission::Ended => {
+                self.response.clear();
+                return Attempt::Finished;
+            }
             QueryAdmission::Unknown => {
                 sleep(RETRY_INTERVAL).await;
-                continue;
+                return Attempt::Retry;
             }
         };
 
-        let outside = &*shared.outside;
-        if let Some(limited) = restricted
+        if let Some(sandbox) = restricted
             .as_mut()
             .filter(|client| client.rules.limits_lookups())
         {
-            let search = outside.search_list(&shared.zone.read(), client.querier);
-            match shared
-                .egress
-                .screen(limited, &search.domains, &request.message, |rules, name| {
-                    shared.listed_synonym(client.querier, rules, name)
-                }) {
-                Ok(question) => request.message = question,
+            match screen(shared, sandbox, client.querier, &self.request.message) {
+                Ok(question) => self.request.message = question,
                 Err(response) => {
                     shared.counters.count(QueryVerdict::Refused);
-                    return response;
+                    self.response = response;
+                    return Attempt::Finished;
                 }
             }
         }
 
-        builder.rules = restricted.as_ref().map(|client| Arc::clone(&client.rules));
-        let verdict = builder.answer(
-            &request.message,
+        self.builder.rules = restricted.as_ref().map(|client| Arc::clone(&client.rules));
+        let verdict = self.builder.answer(
+            &self.request.message,
             &shared.zone.read(),
-            outside,
+            &shared.outside,
             client,
-            &mut out,
+            &mut self.response,
         );
         shared.counters.count(verdict);
 
-        let upstream = match &restricted {
-            Some(restricted) => shared.upstream_for(restricted, client.querier),
-            None => shared.upstream(builder.bypasses_docker),
+        let attempt = self
+            .act_on(verdict, client.querier, restricted.as_ref(), unconfirmed)
+            .await;
+        if let (Attempt::Finished, Some(restricted)) = (&attempt, &restricted) {
+            shared
+                .egress
+                .open(
+                    restricted,
+                    verdict,
+                    &self.request.message,
+                    &mut self.response,
+                )
+                .await;
+        }
+
+        attempt
+    }
+
+    /// Waits or asks an upstream server, if the zone's verdict calls for that. `unconfirmed` is the
+    /// response that Docker's server gave in the previous attempt.
+    async fn act_on(
+        &mut self,
+        verdict: QueryVerdict,
+        querier: DnsClient,
+        restricted: Option<&RestrictedClient>,
+        unconfirmed: Option<Vec<u8>>,
+    ) -> Attempt {
+        let shared = self.shared;
+        let upstream = match restricted {
+            Some(restricted) => shared.upstream_for(restricted, querier),
+            None => shared.upstream(self.builder.bypasses_docker),
         };
+
         match verdict {
-            QueryVerdict::Delay if builder.unchecked.is_empty() => {
+            QueryVerdict::Delay if self.builder.unchecked.is_empty() => {
                 sleep(RETRY_INTERVAL).await;
-                continue;
+                return Attempt::Retry;
             }
             QueryVerdict::Delay => {
-                shared
-                    .outside
-                    .check(std::mem::take(&mut builder.unchecked), upstream)
-                    .await;
-                continue;
+                let unchecked = std::mem::take(&mut self.builder.unchecked);
+                shared.outside.check(unchecked, upstream).await;
+                return Attempt::Retry;
             }
-            // An unlisted or denied name never leaves the host, whatever the type of the query.
+            // A name that the rules deny or do not list is never sent to an upstream server,
+            // whatever the type of the query.
             QueryVerdict::Forward
-                if restricted
-                    .as_ref()
-                    .is_some_and(|client| !client.may_forward(&request.message)) =>
+                if restricted.is_some_and(|client| !client.may_forward(&self.request.message)) =>
             {
-                put_error(&request.message, rcode::NXDOMAIN, &mut out);
+                put_error(&self.request.message, rcode::NXDOMAIN, &mut self.response);
             }
-            // Docker's server knows no projects, and may learn of a new container while it has the
-            // query. So its response counts only if the zone leaves the name to it afterwards, too.
+            // Docker's server does not separate Compose projects, and may learn of a new container
+            // while it handles the query. So use its response only if the next attempt finds that
+            // the zone still does not know the name.
             QueryVerdict::Forward if shared.is_docker(upstream) => match unconfirmed {
-                Some(response) => out = response,
+                Some(response) => self.response = response,
                 None => {
-                    from_docker = Some(
-                        resolve_upstream(shared, upstream, client.querier, request.clone()).await,
-                    );
-                    continue;
+                    let response =
+                        resolve_upstream(shared, upstream, querier, self.request.clone()).await;
+                    self.from_docker = Some(response);
+                    return Attempt::Retry;
                 }
             },
             QueryVerdict::Forward => {
-                out = resolve_upstream(shared, upstream, client.querier, request.clone()).await
+                self.response =
+                    resolve_upstream(shared, upstream, querier, self.request.clone()).await;
             }
             _ => {}
         }
 
-        if let Some(restricted) = &restricted {
-            shared
-                .egress
-                .open(restricted, verdict, &request.message, &mut out)
-                .await;
-        }
-        return out;
+        Attempt::Finished
     }
+}
 
-    shared.counters.count(QueryVerdict::Failed);
-    put_servfail(&request.message, &mut out);
-    out
+/// Checks the query of a client that may only resolve the names in its rules. Returns the stripped
+/// query, or as the error the response that refuses it.
+fn screen(
+    shared: &DnsServerState,
+    sandbox: &mut RestrictedClient,
+    querier: DnsClient,
+    message: &[u8],
+) -> Result<Vec<u8>, Vec<u8>> {
+    let search = shared.outside.search_list(&shared.zone.read(), querier);
+
+    shared
+        .egress
+        .screen(sandbox, &search.domains, message, |rules, name| {
+            shared.listed_synonym(querier, rules, name)
+        })
 }

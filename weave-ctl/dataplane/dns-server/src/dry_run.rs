@@ -1,4 +1,5 @@
-//! Lookups on behalf of a container. They open nothing, and appear in no flow.
+//! Lookups that weave makes on behalf of a container, for diagnosis. Unlike the container's own
+//! lookups, they allow no addresses in its egress policy and do not appear in `weave flows`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -41,14 +42,15 @@ pub struct DryRun<'a>(&'a DryRuns);
 
 impl Drop for DryRun<'_> {
     fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Ordering::Relaxed);
+        let Self(runs) = self;
+        runs.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 impl DnsServerState {
-    /// Returns the name in a sandbox's label that stands for the containers which `name` means.
-    /// Applications know one container by several names, such as its service, an alias, and its own
-    /// name.
+    /// Returns a name in `rules` that resolves to all the containers that `name` resolves to. A rule has
+    /// to cover such synonyms, because one container has several names: its service, its aliases and
+    /// its own name.
     pub(crate) fn listed_synonym(
         &self,
         querier: DnsClient,
@@ -78,7 +80,8 @@ impl DnsServerState {
             .collect()
     }
 
-    /// Returns what a name of the cluster means to a querier, in each spelling of the name.
+    /// Returns the addresses that `querier` gets for a name in the cluster, once for each spelling of
+    /// the name (with and without the local domain).
     fn resolve_locally(
         &self,
         querier: DnsClient,
@@ -99,8 +102,8 @@ impl DnsServerState {
 
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let mut all = Vec::new();
-        // A name with a dot is not also tried in the local domain, where a member's project `dev`
-        // can have an `example.dev`.
+        // Only a name without a dot is also tried in the local domain. Otherwise a container `example`
+        // in another host's project `dev` could pose as `example.dev`.
         for name in self.egress.spellings(name) {
             let Some(encoded) = zone::wire(&name) else {
                 continue;
@@ -141,8 +144,8 @@ impl DnsServerHandle {
         DryRun(runs)
     }
 
-    /// Returns what a name of the cluster means to the container with the address `client`, under
-    /// each name that its rules may have for it.
+    /// Returns the addresses that the container at `client` gets for a name in the cluster. Each address
+    /// is listed under every name by which the container's rules may refer to it.
     #[must_use]
     pub fn resolve_locally(
         &self,
@@ -165,13 +168,13 @@ impl DnsServerHandle {
         all
     }
 
-    /// Returns whether a name has a domain, and that is not the local one.
+    /// Returns whether a name is qualified with a domain other than the local one.
     #[must_use]
     pub fn is_outside(&self, name: &str) -> bool {
         name.contains('.') && strip_domain(name, &self.0.egress.domain).is_none()
     }
 
-    /// Returns the servers that a container has got with `--dns`.
+    /// Returns the DNS servers that were configured for a container with `--dns`.
     #[must_use]
     pub fn chosen_servers(&self, client: IpAddr) -> Vec<IpAddr> {
         let zone = self.0.zone.read();
@@ -180,8 +183,8 @@ impl DnsServerHandle {
             .to_vec()
     }
 
-    /// Returns an address that the upstream servers of that container have for a name, preferably
-    /// of IPv4.
+    /// Resolves a name with the upstream servers of the container at `client`. Returns one address, IPv4
+    /// if there is one.
     pub async fn resolve_outside(&self, client: IpAddr, name: &str) -> Option<IpAddr> {
         let mut upstream = Arc::clone(self.0.upstream(true));
         let chosen = self.chosen_servers(client);

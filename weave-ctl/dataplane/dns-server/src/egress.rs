@@ -1,8 +1,9 @@
 //! Queries of containers with egress rules (control.md 6.10).
 //!
-//! An answer leaves only after the kernel allows its addresses, so no first packet is denied. A
-//! sandbox resolves only the names that it lists, and nothing but the question goes to an upstream
-//! server.
+//! A response is delayed until the kernel allows the container to reach its addresses, so the first
+//! packet to them is never denied. `DnsEgress` requests that with an `EgressOpening`. A sandbox is a
+//! container that may only resolve the names in its rules. Its queries are stripped down to the
+//! question before they go to an upstream server, so they cannot carry other data out.
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard};
@@ -18,7 +19,7 @@ use crate::dry_run::DryRuns;
 use crate::lookups::{QueryFate, RecentLookups};
 use crate::wire::{self, DnsResponse, Query, rcode};
 
-/// Time for which an answer waits for the kernel.
+/// Maximum time for which a response waits for its addresses to be allowed in the kernel.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Request to let a container reach the addresses of an answer.
@@ -26,7 +27,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct EgressOpening {
     /// An address of the container.
     pub client: IpAddr,
-    /// Addresses, with the name.
+    /// The addresses in the answer, each with the name that resolved to it.
     pub resolved: Vec<NameResolution>,
     /// Time for which the container may cache them.
     pub ttl: Duration,
@@ -34,7 +35,7 @@ pub struct EgressOpening {
 }
 
 impl EgressOpening {
-    /// Releases the answer, or makes the query fail.
+    /// Lets the delayed response go to the client if `result` is `Ok`, and otherwise fails the query.
     pub fn finish(self, result: Result<(), String>) {
         match result {
             Ok(()) => drop(self.done.send(())),
@@ -86,8 +87,8 @@ impl DnsEgress {
         self.clients.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the names by which a rule may know the name of a query. A short name means the same
-    /// with the local domain.
+    /// Returns the spellings under which a rule may list a name. A name with a single label is equivalent
+    /// to the same label in the local domain.
     pub(crate) fn spellings(&self, name: String) -> Vec<String> {
         match strip_domain(&name, &self.domain) {
             Some(short) if !short.contains('.') => vec![short.to_owned(), name],
@@ -96,12 +97,12 @@ impl DnsEgress {
         }
     }
 
-    /// Returns the query of a client whose lookups are limited, without anything but its question.
-    /// `search` has the client's search domains.
+    /// Checks a sandbox's query against the names in its rules. Returns the query stripped of everything
+    /// but its question. `search` contains the client's search domains.
     ///
     /// # Errors
-    /// The response, if the name is not listed. NXDOMAIN lets a resolver go on with its search
-    /// list.
+    /// Returns the response to send if the name is not listed. It is NXDOMAIN, so that the client's
+    /// resolver continues with its next search domain.
     pub(crate) fn screen(
         &self,
         client: &mut RestrictedClient,
@@ -150,8 +151,9 @@ impl DnsEgress {
         spellings.iter().any(|name| rules.may_resolve(name))
     }
 
-    /// Returns the name that `weave flows` shows for a refused query; `None` if a resolver has made
-    /// the query by itself, such as on its way through the search list to a listed name.
+    /// Returns the name that `weave flows` shows for a refused query. Returns `None` for queries that the
+    /// application did not ask for, such as those that a resolver makes while trying its search domains
+    /// for a listed name.
     fn missing_name<'a>(
         &self,
         rules: &NameRules,
@@ -177,13 +179,14 @@ impl DnsEgress {
             return Some(written);
         }
 
-        // A container can choose its search domains, so a listed short name allows no name in them.
+        // A container can choose its own search domains, so listing a short name does not allow that
+        // name within them. Report the full name, which is what a rule would have to list.
         let needs_full_name = !written.contains('.') && !is_container(written);
         needs_full_name.then_some(name)
     }
 
-    /// Waits until the client may reach the addresses in a response, if a rule has their name. A
-    /// failure becomes SERVFAIL.
+    /// If a rule names the queried domain, asks for the addresses in the response to be allowed, and
+    /// waits until they are. On failure, replaces the response with SERVFAIL.
     pub(crate) async fn open(
         &self,
         client: &RestrictedClient,
@@ -219,7 +222,7 @@ impl DnsEgress {
         };
 
         let opened = async {
-            // With one opening of each container in the queue, containers are served in turn.
+            // Queue at most one request per container, so that a busy container cannot starve the others.
             let _turn = client.turn.lock().await;
             self.opener.get()?.send(opening).ok()?;
             is_done.await.ok()
@@ -243,8 +246,8 @@ impl DnsEgress {
         }
     }
 
-    /// Returns the name of a query, and its response if that has addresses or services. A dry run
-    /// counts as having neither.
+    /// Returns the queried name and the parsed response. Returns `None` if the response contains neither
+    /// addresses nor service records, or if the query belongs to a dry run.
     fn read(&self, request: &[u8], response: &[u8]) -> Option<(String, DnsResponse)> {
         if self.dry_runs.include(request) {
             return None;

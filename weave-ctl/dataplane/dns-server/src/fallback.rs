@@ -1,16 +1,16 @@
 //! DNS inside a container while the daemon doesn't answer (control.md 8.7).
 //!
-//! Queries go to Docker's server, which knows outside names and this host's containers. It doesn't
-//! know the containers of other hosts, so its denials and its answers for short names may be wrong.
-//! Those queries wait for the daemon for a limited time. After that, Docker's answer is passed on,
-//! but a denial becomes SERVFAIL, which resolvers treat as temporary.
+//! Queries go to Docker's server, which knows external names and this host's containers. It doesn't
+//! know the containers of other hosts, so its negative responses and its answers for short names may
+//! be wrong. Those queries wait for the daemon for a limited time. After that, Docker's answer is
+//! passed on, but a negative response becomes SERVFAIL, which resolvers treat as temporary.
 //!
 //! States of a socket's relay: *expecting* the daemon until the deadline; *overdue* after it, when
 //! no query waits; *handed back* once the daemon returns, when waiting queries go to it and the
 //! socket is no longer read.
 //!
-//! Invariants: no state is entered twice, a denial from Docker never reaches the client, and
-//! waiting queries never take all the room for pending ones.
+//! Invariants: no state is entered twice, a negative response from Docker never reaches the client,
+//! and queries that wait for the daemon never use up the whole limit of pending queries.
 
 use std::io;
 use std::net::SocketAddr;
@@ -33,8 +33,8 @@ use super::wire::{HEADER, RCODE, rcode};
 
 /// Maximum number of unanswered queries, or of TCP connections, of one container.
 pub(crate) const MAX_PENDING: usize = 256;
-/// Maximum number of those that wait for the daemon. Further ones are dropped, which leaves room
-/// for outside names.
+/// Maximum number of pending queries that wait for the daemon. Further ones are dropped, so that
+/// there is always room for queries that Docker's server can answer.
 const MAX_WAITING: usize = 192;
 /// How long a server may take to answer, and a TCP client to send or receive.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
@@ -270,8 +270,10 @@ mod tests {
             Duration::ZERO,
             std::future::pending(),
         ));
+
         let docker_udp = UdpSocket::bind(DOCKER_DNS).await?;
         let docker_tcp = TcpListener::bind(DOCKER_DNS).await?;
+
         for (given, expected) in [(rcode::OK, rcode::OK), (rcode::NXDOMAIN, rcode::SERVFAIL)] {
             let mut datagram = [0; 512];
             let client = UdpSocket::bind("127.0.0.1:0").await?;
@@ -299,12 +301,14 @@ mod tests {
         let socket = std::net::UdpSocket::bind("127.0.0.12:0")?;
         socket.set_nonblocking(true)?;
         let relay = FallbackRelay::new(socket.try_clone()?.into(), Duration::from_secs(600))?;
+
         let daemon = async {
             relay.daemon_is_back.send_replace(true);
             let socket = UdpSocket::from_std(socket)?;
             let (_, client) = socket.recv_from(&mut [0; 512]).await?;
             socket.send_to(&response(rcode::NXDOMAIN), client).await
         };
+
         let (answer, _) = tokio::try_join!(relay.resolve(QUERY), daemon)?;
         assert_eq!(answer, response(rcode::NXDOMAIN));
         Ok(())

@@ -1,7 +1,9 @@
 //! DNS at the host's addresses while the daemon doesn't answer (control.md 8.7).
 //!
-//! Outside names go to the daemon's upstream servers, for the same clients. Names that only the
-//! daemon can know fail with SERVFAIL, which resolvers treat as temporary.
+//! The standby process calls `serve` for each of the server's sockets, with the
+//! `HostFallbackSettings` that the daemon has saved. It accepts the same clients as the daemon, and
+//! forwards external names to the same upstream servers. Names that only the daemon can know fail
+//! with SERVFAIL, which resolvers treat as temporary.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
@@ -33,7 +35,7 @@ use super::{tcp, udp};
 /// End of the names of reverse lookups, in wire format.
 const REVERSE: &[u8] = b"\x04arpa\0";
 
-/// What another process needs to answer in a server's place.
+/// Settings with which the standby process answers DNS queries in place of the daemon.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct HostFallbackSettings {
     /// Lower-cased local domain in wire format.
@@ -44,8 +46,8 @@ pub struct HostFallbackSettings {
     /// Clients that get no answer, because only the daemon knows which names they may resolve.
     #[serde(default)]
     pub(crate) sandboxes: Vec<IpAddr>,
-    /// Subnets of internal networks. Their containers get no answer either, from whichever address
-    /// they ask.
+    /// Subnets of internal networks. Their containers get no answer either, whichever of their addresses
+    /// they query from.
     #[serde(default)]
     pub(crate) internal_subnets: Vec<IpNetwork>,
     pub(crate) resolv_conf: Option<PathBuf>,
@@ -170,7 +172,7 @@ impl FallbackForwarder {
                 });
             }
 
-            // A flood must not keep this thread from answering Docker.
+            // This thread also answers Docker, so yield in case queries keep arriving.
             tokio::task::yield_now().await;
         }
     }
@@ -205,7 +207,8 @@ impl FallbackForwarder {
         }
     }
 
-    /// Returns a slot, unless the client may not resolve outside names or has used its share.
+    /// Takes a slot in the quota of pending queries. Returns `None` if the client may not resolve
+    /// external names, or has used up its share.
     fn admit(&self, arrival: &QueryArrival) -> Option<QuotaSlot> {
         let client = self.settings.networks.client(arrival);
         let is_sandbox = self.settings.sandboxes.contains(&arrival.source.into());
@@ -238,7 +241,8 @@ impl FallbackForwarder {
             return Some(failure);
         };
 
-        // Any address may have a name in the cluster.
+        // The address may have a name in the cluster that only the daemon knows, so turn a failed
+        // reverse lookup into a temporary error.
         if name.ends_with(REVERSE) && u16::from(*response.get(3)?) & RCODE != rcode::OK {
             return Some(failure);
         }
@@ -259,6 +263,7 @@ mod tests {
     async fn start_upstream() -> u16 {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let port = socket.local_addr().unwrap().port();
+
         tokio::spawn(async move {
             let mut message = [0; 512];
             while let Ok((length, client)) = socket.recv_from(&mut message).await {
@@ -271,6 +276,7 @@ mod tests {
                 socket.send_to(&message[..length], client).await.unwrap();
             }
         });
+
         port
     }
 
@@ -278,6 +284,7 @@ mod tests {
     async fn outside_names_resolve_and_names_of_the_cluster_are_never_denied() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "nameserver 127.0.0.1\n").unwrap();
+
         let address: SocketAddrV4 = "127.0.0.2:0".parse().unwrap();
         let settings = HostFallbackSettings {
             domain: weave_names::zone::wire("weave.local.").unwrap(),
@@ -290,8 +297,10 @@ mod tests {
             upstream_port: start_upstream().await,
             timeout: Duration::from_secs(60),
         };
+
         assert!(settings.is_reached_at(*address.ip()));
         assert!(!settings.is_reached_at(Ipv4Addr::new(192, 0, 2, 1)));
+
         let key = SocketKey::Udp(address.into(), 0);
         let socket = std::net::UdpSocket::from(settings.bind(&key).unwrap());
         let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -299,6 +308,7 @@ mod tests {
         tokio::spawn(
             async move { serve(&key, socket.into(), settings, std::future::pending()).await },
         );
+
         for (name, expected) in [
             ("www.example.", rcode::OK),
             ("missing.example.", rcode::NXDOMAIN),
@@ -310,9 +320,11 @@ mod tests {
             query.extend_from_slice(&weave_names::zone::wire(name).unwrap());
             query.extend_from_slice(&[0, 1, 0, 1]);
             client.send(&query).await.unwrap();
+
             let mut response = [0; 512];
             let received = timeout(Duration::from_secs(60), client.recv(&mut response)).await;
             received.unwrap().unwrap();
+
             assert_eq!(response[..2], query[..2], "{name}");
             assert_eq!(u16::from(response[3]) & RCODE, expected, "{name}");
         }

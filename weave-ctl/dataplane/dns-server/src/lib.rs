@@ -10,24 +10,24 @@
 //!
 //! - **Order of answers.** Addresses of unreachable hosts are left out, unless there are no others.
 //!   Queries over the weave bridge first receive the addresses in the client's own subnet. Then
-//!   follow the addresses on this host. Each group is in random order. On named networks the whole
-//!   answer is.
+//!   The addresses on this host come next. Each group is shuffled. On named networks the whole
+//!   answer is shuffled, without these groups.
 //! - **Restarts.** Names of a vanished peer are still answered for a minute
 //!   (`weave-ctl/control/names/src/names/retained.rs`). A starting daemon knows from its store
-//!   which names to expect (`weave-ctl/control/node/src/names/remote.rs`), and holds back the
+//!   which names to expect (`weave-ctl/control/node/src/names/remote.rs`), and delays the
 //!   queries that depend on them.
-//! - **Networks and projects.** Each entry carries both in the container ID, so a name never
-//!   arrives without them. Those of the querier come from a table of this host's containers
-//!   (`containers.rs`), which also has the names on Docker's other networks: Docker's own server
-//!   would answer from whichever network sorts first.
+//! - **Networks and projects.** A name's network and Compose project are part of its entry's
+//!   container ID, so they always arrive with the name. The querier's network and project come from
+//!   a table of this host's containers (`containers.rs`). That table also has the names on Docker's
+//!   other networks, because Docker's own server would answer from whichever network sorts first.
 //! - **Clients.** The server recognises containers and this host by source address and interface
 //!   (`client_networks.rs`). The number of queries that wait for other servers is limited, and each
 //!   client can have only a part of them, so that none can block the others.
 //! - **Listening addresses.** The server listens at the address of Docker's bridge as soon as that
 //!   exists, at all addresses of the weave bridge (which containers reach after `weave expose`),
 //!   and without Docker at 127.0.0.1. If another program uses port 53 of an address, the daemon
-//!   leaves out this address and logs the reason. A host with a key binds port 6753 instead, to
-//!   which stateless rules bring the queries
+//!   leaves out this address and logs the reason. A host with a host key binds port 6753 instead,
+//!   and stateless firewall rules redirect the queries there
 //!   (`weave-ctl/kernel/linux/src/firewall/dns_redirect.rs`).
 //! - **Upstream servers.** They are asked in their order (`upstream.rs`). Identical queries share
 //!   one answer. Each query is forwarded unchanged with a new ID, from a port that is used for at

@@ -1,5 +1,6 @@
-//! Outside names that containers have asked for lately. They give flows their names, and let
-//! connections survive the first rule that allows them by name.
+//! Records the external names that each container has recently resolved. They are used to label
+//! flows with domain names, and to keep existing connections working when a container gets its first
+//! rule that allows them by name.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -19,36 +20,36 @@ const MAX_ENTRIES: usize = 512;
 #[derive(Default)]
 pub struct RecentLookups {
     state: Mutex<LookupHistory>,
-    has_news: Notify,
+    has_unreported: Notify,
 }
 
 #[derive(Default)]
 struct LookupHistory {
     clients: HashMap<IpAddr, ClientLookups>,
-    /// Number of the latest lookup.
+    /// Serial number of the latest lookup.
     serial: u64,
 }
 
 #[derive(Default)]
 struct ClientLookups {
-    /// Number of the latest lookup that has given each result.
+    /// Each resolved name and address, with the serial number of the latest lookup that returned it.
     resolved: HashMap<NameResolution, u64>,
     /// Number of queries for each name that is not reported yet.
     unreported: BTreeMap<(String, QueryFate), u64>,
-    /// Number of the client's latest lookup.
+    /// Serial number of the client's latest lookup.
     serial: u64,
 }
 
-/// Reason why a query leads to no connection with its name.
+/// Reason why a query will not be followed by a connection to the queried name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum QueryFate {
-    /// The client's label does not list the name.
+    /// The container's `weave.egress` label does not list the name.
     Refused,
     /// SRV records have referred the client to other names.
     Referred,
 }
 
-/// Queries for one name that no connection shows.
+/// Queries for one name that led to no connection, and so have to be reported separately.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnreportedQueries {
     pub fate: QueryFate,
@@ -61,8 +62,8 @@ pub struct UnreportedQueries {
 }
 
 impl LookupHistory {
-    /// Returns the entry of a client that has just asked. A new one replaces the client that has
-    /// been silent longest.
+    /// Returns the entry of a client that has just sent a query. If the table is full, a new client
+    /// replaces the one that has been silent longest.
     fn client(&mut self, address: IpAddr) -> &mut ClientLookups {
         if self.clients.len() >= MAX_CLIENTS && !self.clients.contains_key(&address) {
             let oldest = self.clients.values().map(|client| client.serial).min();
@@ -104,11 +105,11 @@ impl RecentLookups {
         if unreported.len() < MAX_ENTRIES || unreported.contains_key(&key) {
             *unreported.entry(key).or_default() += 1;
         }
-        self.has_news.notify_one();
+        self.has_unreported.notify_one();
     }
 
-    /// Returns what the client with this address has resolved, the latest last. A container may ask
-    /// from any of its addresses.
+    /// Returns the results of the lookups from this address, oldest first. A container may query from
+    /// any of its addresses, so ask for each of them.
     #[must_use]
     pub fn resolved_by(&self, client: IpAddr) -> Vec<NameResolution> {
         let state = lock(&self.state);
@@ -125,15 +126,15 @@ impl RecentLookups {
             .collect()
     }
 
-    /// Returns the number of the latest lookup.
+    /// Returns the serial number of the latest lookup.
     #[must_use]
     pub fn serial(&self) -> u64 {
         lock(&self.state).serial
     }
 
-    /// Returns the names that have led a container with the addresses `own` to a server: those of
-    /// the lookups after the one with the number `since`, or else the latest. Sites may share an
-    /// address, so there can be several.
+    /// Returns the names that resolved to `server` for the container with the addresses `own`. These are
+    /// the names from lookups with a serial number above `since`, or else from the latest lookup. There
+    /// can be several, because sites may share an address.
     #[must_use]
     pub fn names_of(&self, own: &[IpAddr], server: IpAddr, since: u64) -> Vec<NameResolution> {
         let state = lock(&self.state);
@@ -161,10 +162,10 @@ impl RecentLookups {
 
     /// Waits until [`Self::take_queries`] may have something.
     pub async fn wait_for_queries(&self) {
-        self.has_news.notified().await;
+        self.has_unreported.notified().await;
     }
 
-    /// Returns the queries since the last call that no connection shows.
+    /// Returns the queries since the last call that led to no connection.
     #[must_use]
     pub fn take_queries(&self) -> Vec<UnreportedQueries> {
         let mut all = Vec::new();

@@ -5,9 +5,8 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use crate::server::PORT;
 
-/// Returns whether a socket receives the UDP packets for port 53 of this address. An attempt to
-/// bind the port could make the start of that very server fail, so the kernel's lists are read
-/// instead.
+/// Returns whether any socket is bound to UDP port 53 of this address. This reads the socket tables
+/// in `/proc`, because binding the port as a test could make another server fail as it starts.
 pub(crate) fn listen_at(ip: Ipv4Addr) -> bool {
     let local_addresses = [
         column(&ip.octets()),
@@ -26,7 +25,7 @@ pub(crate) fn listen_at(ip: Ipv4Addr) -> bool {
     })
 }
 
-/// Formats port 53 of an address as those lists do: in words of the machine's byte order.
+/// Formats port 53 of an address as `/proc/net/udp` does, in 32-bit words of native byte order.
 fn column(octets: &[u8]) -> String {
     let (words, _) = octets.as_chunks();
     let address: String = words

@@ -79,12 +79,15 @@ mod tests {
         let take_all = |client: u8| -> Vec<QuotaSlot> {
             std::iter::from_fn(|| quota.acquire([10, 0, 0, client].into())).collect()
         };
+
         let greedy = take_all(1);
         assert_eq!(greedy.len(), 50);
         let second = take_all(2);
         assert_eq!(second.len(), 25);
+
         let others: Vec<Vec<QuotaSlot>> = (3..7).map(take_all).collect();
         assert!(others.iter().all(|slots| !slots.is_empty()), "{others:?}");
+
         drop((greedy, second, others));
         assert_eq!(take_all(8).len(), 50, "dropped slots must be free again");
         assert!(lock(&quota.used).by_client.is_empty());

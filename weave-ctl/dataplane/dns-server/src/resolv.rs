@@ -1,4 +1,7 @@
 //! Upstream DNS servers from resolv.conf(5), read again every few seconds (control.md 2.4).
+//!
+//! `ResolvConf` keeps the current servers and search domains. It leaves out the addresses of
+//! WeaveDNS itself, so that a query is never forwarded in a loop.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -82,7 +85,7 @@ impl ResolvConf {
         }
     }
 
-    /// Sets the addresses of this server, which must not query itself. 0.0.0.0 stands for all
+    /// Sets the addresses of this server, which must not query itself. 0.0.0.0 means all
     /// addresses of this host.
     pub(crate) fn set_own_addresses(&mut self, own: Vec<IpAddr>) {
         if own != self.own {
@@ -91,7 +94,8 @@ impl ResolvConf {
         }
     }
 
-    /// Sets the addresses that are this server's only while no other server listens there.
+    /// Sets the addresses at which the firewall redirects port 53 to this server. They count as this
+    /// server's own only while no other server listens there.
     pub(crate) fn set_redirected_addresses(&mut self, redirected: Vec<Ipv4Addr>) {
         if redirected != self.redirected {
             self.redirected = redirected;
@@ -137,8 +141,8 @@ impl ResolvConf {
         changed
     }
 
-    /// Returns whether the firewall brings queries for this address to this server, as it does
-    /// unless another one listens there.
+    /// Returns whether the firewall redirects queries for this address to this server. It does not if
+    /// another server listens there.
     fn is_redirected_here(&self, ip: IpAddr) -> bool {
         self.redirected
             .iter()
@@ -146,7 +150,8 @@ impl ResolvConf {
     }
 }
 
-/// Reads the start of a regular file. Other files, such as pipes, could block.
+/// Reads up to `MAX_BYTES` of a regular file. Returns `None` for anything else, because reading a
+/// pipe could block.
 fn read(path: &Path) -> Option<String> {
     let file = path.is_file().then(|| File::open(path))?.ok()?;
     let mut bytes = Vec::new();
@@ -180,6 +185,7 @@ mod tests {
                     nameserver 172.17.0.1\nnameserver ::1\nnameserver fe80::1%1\nnameserver 192.0.2.1\n\
                     nameservers 192.0.2.8\noptions rotate";
         let own: IpAddr = "172.17.0.1".parse().unwrap();
+
         let servers = parse(text, 53, |ip| ip == own);
         assert_eq!(texts(&servers), ["192.0.2.1", "::1", "fe80::1"]);
         assert!(matches!(servers[2], SocketAddr::V6(v6) if v6.scope_id() == 1));
@@ -193,6 +199,7 @@ mod tests {
         resolv.set_own_addresses(vec!["172.17.0.1".parse().unwrap()]);
         let start = Instant::now();
         let later = |checks: u32| start + checks * CHECK_INTERVAL;
+
         assert_eq!(resolv.servers(start), (&[][..], false), "no file");
 
         std::fs::write(&path, "nameserver 192.0.2.1\nnameserver 172.17.0.1\n").unwrap();
@@ -221,6 +228,7 @@ mod tests {
             (texts(servers), changed),
             (vec!["192.0.2.2".to_owned()], false)
         );
+
         std::fs::write(&path, "").unwrap();
         assert_eq!(
             resolv.servers(later(4)),
@@ -235,6 +243,7 @@ mod tests {
         let path = dir.path().join("resolv.conf");
         std::fs::write(&path, "nameserver 127.0.0.53\nnameserver 192.0.2.1\n").unwrap();
         let mut resolv = ResolvConf::new(Some(path), 53);
+
         for (own, servers) in [
             ("0.0.0.0", &["192.0.2.1"][..]),
             ("172.17.0.1", &["127.0.0.53", "192.0.2.1"]),

@@ -4,9 +4,11 @@
 //! the daemon talks to it through a [`DnsServerHandle`]. The same types also run the servers inside
 //! containers, which share the host's zone and counters.
 
+mod listener;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener as StdListener, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
@@ -14,11 +16,11 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinHandle;
 use weave_os::sockopt;
-use weave_sockets::{DnsPart, SocketClaim, SocketKey};
 use weave_types::address::ipv4;
 
+pub use self::listener::DnsSockets;
+use self::listener::Listener;
 use super::answer::{LocalDomain, QueryClient, QueryVerdict, ResponseBuilder};
 use super::client_networks::{ClientNetworks, HostAddresses, QueryArrival, SecondaryClients};
 use super::clients::{QueryAdmission, QuerySender, RestrictedClient};
@@ -28,11 +30,11 @@ use super::delayed::MAX_DELAYED;
 use super::egress::{DnsEgress, EgressOpening};
 use super::host_fallback::HostFallbackSettings;
 use super::lookups::RecentLookups;
+use super::other_servers;
 use super::quota::Quota;
 use super::shadowing::OutsideNames;
 use super::udp::Responder;
-use super::upstream::{IN_CONTAINER_ADDRESS, ServerSource, Upstream, lock};
-use super::{other_servers, tcp, udp};
+use super::upstream::{ServerSource, Upstream, lock};
 use weave_names::containers::DnsClient;
 use weave_names::zone::{SharedZone, Zone};
 use weave_policy::domains::Clients;
@@ -44,8 +46,8 @@ pub const REDIRECTED_PORT: u16 = 6753;
 /// Maximum number of queries that wait for upstream servers. Each may take several sockets.
 const MAX_PENDING: usize = 256;
 
-/// Time for which queries in a container wait until Docker has described it: less than resolvers
-/// wait for an answer.
+/// Maximum time for which queries in a container wait for Docker to report which container it is.
+/// This is shorter than the timeout of common resolvers.
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Addresses to listen on, over UDP and TCP.
@@ -57,8 +59,9 @@ pub enum DnsListenMode {
     /// is free there. Listening on 0.0.0.0 instead would keep other DNS servers from running on
     /// this host.
     Follow(u16),
-    /// This port on the same addresses, to which firewall rules bring the queries for port 53 that
-    /// no other server takes; and on the loopback address, where it is asked directly.
+    /// This port on the same addresses as `Follow`. Firewall rules redirect queries for port 53 to it,
+    /// unless another server listens there. The server also listens on the loopback address, where the
+    /// host queries it directly.
     Redirected(u16),
 }
 
@@ -103,8 +106,8 @@ pub struct Config {
     pub resolv_conf: Option<PathBuf>,
     /// Port of the upstream servers.
     pub upstream_port: u16,
-    /// Whether the queries of containers wait for [`DnsServerHandle::set_clients`], because an
-    /// earlier daemon has left rules.
+    /// Whether an earlier daemon has left egress rules behind. If so, the queries of containers wait
+    /// until [`DnsServerHandle::set_clients`] has provided those rules.
     pub awaits_policy: bool,
 }
 
@@ -142,8 +145,8 @@ impl StartError {
     }
 }
 
-/// The context of a server inside a container: the host's upstream servers, and the container that
-/// asks.
+/// Extra state of a server inside a container: the host's upstream servers, and the identity of the
+/// container.
 type Inside = (Arc<Upstream>, watch::Receiver<DnsClient>);
 
 /// State shared by the listeners.
@@ -155,14 +158,15 @@ pub(crate) struct DnsServerState {
     started: Instant,
     pub(super) outside: Arc<OutsideNames>,
     pub(super) egress: Arc<DnsEgress>,
-    /// Servers that the user has chosen for the sandbox in which this server runs.
+    /// Upstream servers that the user has configured with `--dns`, if this server runs in a sandbox.
     chosen: OnceLock<Arc<Upstream>>,
     pub(super) counters: Arc<QueryCounters>,
     /// Quota of queries that wait for upstream servers.
     pub(super) pending: Arc<Quota>,
     /// Quota of queries that wait for the zone.
     pub(super) delayed: Arc<Quota>,
-    /// `None` for the server at the host's addresses, which has a thread of its own.
+    /// Limit on the processor time spent on a container's queries. `None` for the server at the host's
+    /// addresses, which has its own thread.
     budget: Option<CpuBudget>,
     /// Buffers shared by all servers inside containers.
     pub(super) responder: Arc<Mutex<Responder>>,
@@ -172,7 +176,8 @@ pub(crate) struct DnsServerState {
     observer: OnceLock<FallbackObserver>,
 }
 
-/// Receiver of the settings for a fallback.
+/// Callback that receives the settings with which the standby process can answer in this server's
+/// place.
 struct FallbackObserver {
     config: Config,
     notify: Box<dyn Fn(HostFallbackSettings) + Send + Sync>,
@@ -199,13 +204,13 @@ impl DnsServerState {
         }
     }
 
-    /// Returns whether these servers are Docker's own, inside a container.
+    /// Returns whether `upstream` is Docker's embedded DNS server.
     pub(super) fn is_docker(&self, upstream: &Arc<Upstream>) -> bool {
         self.inside.is_some() && Arc::ptr_eq(upstream, &self.upstream)
     }
 
-    /// Returns the servers for a client with egress rules. Docker's server may send its queries
-    /// through the container's own interface, where those rules apply.
+    /// Returns the upstream servers for a client with egress rules. Docker's server is avoided where
+    /// possible, because it may forward through the container's own interface, where the rules apply.
     pub(super) fn upstream_for(
         &self,
         client: &RestrictedClient,
@@ -239,8 +244,8 @@ impl DnsServerState {
 
         match querier {
             DnsClient::Host => QueryAdmission::Unrestricted,
-            // The port of a secondary interface may be reported later than that of the weave
-            // interface.
+            // Check the source address first, and then the container's weave address. A secondary
+            // interface may be reported later than the weave interface, and must not escape the rules.
             DnsClient::Address(address) => {
                 match clients.admit(QuerySender::At(arrival.source.into(), arrival.time)) {
                     QueryAdmission::Unrestricted if address != arrival.source => {
@@ -256,8 +261,8 @@ impl DnsServerState {
         }
     }
 
-    /// As [`ResponseBuilder::answer`], but holds the queries of clients with egress rules, and
-    /// those for Docker's server.
+    /// Like [`ResponseBuilder::answer`], but returns `Hold` for clients with egress rules and for queries
+    /// that go to Docker's server. The caller then passes them to `held::answer`.
     pub(super) fn answer(
         &self,
         builder: &mut ResponseBuilder<impl rand::Rng>,
@@ -300,7 +305,7 @@ impl DnsServerState {
         self.inside.is_some()
     }
 
-    /// Does work for the clients of this server, at the expense of their budget.
+    /// Runs `work`, and charges its processor time to the container's budget, if there is one.
     pub(super) async fn charge<F: Future>(&self, work: F) -> F::Output {
         match &self.budget {
             Some(budget) => budget.charge(work).await,
@@ -315,8 +320,8 @@ impl DnsServerState {
         }
     }
 
-    /// Waits briefly until the container in which this server runs is known. Its first process asks
-    /// before Docker has reported its start.
+    /// Waits briefly until the container in which this server runs is known. A container's first process
+    /// can send queries before Docker has reported that the container has started.
     pub(super) async fn wait_until_identified(&self) {
         if let Some((_, querier)) = &self.inside {
             let mut querier = querier.clone();
@@ -341,8 +346,8 @@ impl DnsServerState {
 pub struct DnsServerHandle(pub(crate) Arc<DnsServerState>);
 
 impl DnsServerHandle {
-    /// Returns the names in wire format that a container must not get from Docker's server, which
-    /// knows no projects.
+    /// Returns the names, in wire format, that Docker's server must not resolve for a container. It does
+    /// not separate Compose projects, so it could answer with the wrong container.
     #[must_use]
     pub fn unsafe_with_docker(&self, querier: DnsClient) -> Vec<Vec<u8>> {
         self.0
@@ -351,8 +356,9 @@ impl DnsServerHandle {
             .unsafe_with_docker(querier, &self.0.local.domain)
     }
 
-    /// Returns the address for the status and for containers. Unless it was given, that is the
-    /// address of Docker's bridge if the server answers there, otherwise 0.0.0.0.
+    /// Returns the address that the status shows and that containers should query. Unless the user has
+    /// configured one, that is the address of Docker's bridge if the server answers there, and otherwise
+    /// 0.0.0.0.
     #[must_use]
     pub fn address(&self) -> SocketAddrV4 {
         let port = match self.0.listen {
@@ -381,7 +387,8 @@ impl DnsServerHandle {
         }
     }
 
-    /// Returns the addresses for containers at which another program has the port.
+    /// Returns the host addresses at which containers would query this server, but where another program
+    /// uses the DNS port.
     #[must_use]
     pub fn taken_addresses(&self) -> Vec<Ipv4Addr> {
         let listeners = lock(&self.0.listeners);
@@ -401,7 +408,8 @@ impl DnsServerHandle {
             return given.port() == PORT && [ip, Ipv4Addr::UNSPECIFIED].contains(given.ip());
         }
 
-        // A server that listens on all addresses does not get those of the weave bridge.
+        // On the weave bridge, queries reach this server even if another one listens on 0.0.0.0, so it
+        // is enough to have a listener at the address.
         let is_exposed = self
             .0
             .networks()
@@ -416,7 +424,7 @@ impl DnsServerHandle {
         self.answers_at(ip)
     }
 
-    /// Returns whether the server gets the queries for port 53 of this address at another port.
+    /// Returns whether the firewall redirects queries for port 53 of this address to this server.
     #[must_use]
     pub fn is_redirected_at(&self, ip: Ipv4Addr) -> bool {
         self.addresses()
@@ -424,8 +432,8 @@ impl DnsServerHandle {
             .any(|address| *address.ip() == ip && self.0.listen.redirects_to(address))
     }
 
-    /// Sets the attached containers with their egress rules. Must precede the opening of a new
-    /// port, and follow the removal of an old one.
+    /// Sets the attached containers and their egress rules. Call this before a new container's port
+    /// carries traffic, and only after the port of an old container has been removed.
     pub fn set_clients(&self, clients: Clients) {
         let before = self.0.egress.clients().sandboxes();
         self.0.egress.set_clients(clients);
@@ -436,14 +444,15 @@ impl DnsServerHandle {
         }
     }
 
-    /// Sets the receiver of the addresses that such clients are about to get. Only the first call
-    /// has an effect.
+    /// Sets the channel on which the server asks for resolved addresses to be allowed for a container
+    /// with egress rules. Only the first call has an effect.
     pub fn set_opener(&self, opener: mpsc::UnboundedSender<EgressOpening>) {
         self.0.egress.opener.get_or_init(|| opener);
     }
 
-    /// Returns whether this host would ask a server on behalf of the container at `client`, if that
-    /// had egress rules. Until then, Docker's DNS server may ask it from inside the container.
+    /// Returns whether this host would query `server` on behalf of the container at `client` if that
+    /// container had egress rules. Without rules, Docker's DNS server may query it from inside the
+    /// container.
     #[must_use]
     pub fn would_forward(&self, client: IpAddr, server: SocketAddr) -> bool {
         self.0.upstream.servers().contains(&server)
@@ -462,11 +471,15 @@ impl DnsServerHandle {
     }
 
     fn answers_at(&self, ip: Ipv4Addr) -> bool {
-        let gives_way =
-            |address| self.0.listen.redirects_to(address) && other_servers::listen_at(ip);
         self.addresses()
             .into_iter()
-            .any(|address| *address.ip() == ip && !gives_way(address))
+            .any(|address| *address.ip() == ip && !self.yields_to_other_server(address))
+    }
+
+    /// Returns whether the queries for port 53 go to another server instead of being redirected to the
+    /// listener at `address`.
+    fn yields_to_other_server(&self, address: SocketAddrV4) -> bool {
+        self.0.listen.redirects_to(address) && other_servers::listen_at(*address.ip())
     }
 
     /// Returns all addresses on which the server listens now.
@@ -519,21 +532,20 @@ impl DnsServerHandle {
         let udp = Arc::new(tokio::net::UdpSocket::from_std(udp)?);
         let tcp = TcpListener::from_std(tcp)?;
 
-        let names = (local.clone().beside_docker(), self.0.zone.clone());
         let docker = Upstream::new(ServerSource::Docker(udp.clone()), upstream.timeout());
-        let server = DnsServer::new(
-            names,
-            (docker, Some((upstream.clone(), querier))),
-            (
-                self.0.counters.clone(),
-                self.0.responder.clone(),
-                self.0.egress.clone(),
-            ),
-            DnsListenMode::At(address),
-        );
+        let server = DnsServer::new(ServerParts {
+            local: local.clone().beside_docker(),
+            zone: self.0.zone.clone(),
+            upstream: docker,
+            inside: Some((upstream.clone(), querier)),
+            counters: self.0.counters.clone(),
+            responder: self.0.responder.clone(),
+            egress: self.0.egress.clone(),
+            listen: DnsListenMode::At(address),
+        });
 
-        let listener = Listener::start_in_container(&server.0.0, udp, tcp, address, claims);
-        server.0.0.add_single(listener);
+        let listener = Listener::start_in_container(server.state(), udp, tcp, address, claims);
+        server.state().add_single(listener);
         Ok(server)
     }
 
@@ -594,9 +606,9 @@ impl DnsServerHandle {
         self.notify_observer();
     }
 
-    /// Has `notify` called with the settings for a fallback after each
-    /// [`DnsServerHandle::set_addresses`]. `config` is the one with which the server was started.
-    /// Only the first call has an effect.
+    /// Registers `notify`, which receives the settings for the standby process's DNS fallback after each
+    /// [`DnsServerHandle::set_addresses`]. `config` must be the configuration with which the server was
+    /// started. Only the first call has an effect.
     pub fn observe(
         &self,
         config: Config,
@@ -642,8 +654,8 @@ impl DnsServerHandle {
 }
 
 impl DnsServerState {
-    /// Has the kernel record when each datagram arrives, if that matters. It then does so for all
-    /// packets of the host.
+    /// Enables receive timestamps on the UDP sockets, but only if egress rules need them, because the
+    /// kernel then timestamps every packet of the host.
     fn record_arrival_times(&self, listeners: &Listeners) {
         if !self.egress.clients().needs_arrival_times() {
             return;
@@ -694,8 +706,8 @@ impl DnsServerState {
             let address = SocketAddrV4::new(ip, port);
             let mut started = Listener::start(self, address);
             if started.is_err() && self.listen.redirects_to(address) {
-                // A local user can still occupy that port at a new address, which must not leave
-                // containers without names.
+                // A local user may have bound the redirected port at this new address first. Fall back to
+                // port 53, so that containers still have DNS.
                 started = Listener::start(self, SocketAddrV4::new(ip, PORT));
             }
 
@@ -717,173 +729,16 @@ impl DnsServerState {
     }
 }
 
-/// UDP and TCP sockets on the same port, in the network namespace of the thread that created them.
-pub struct DnsSockets {
-    udp: UdpSocket,
-    tcp: StdListener,
-    address: SocketAddrV4,
-    claims: [SocketClaim; 2],
-}
-
-impl DnsSockets {
-    /// Opens the sockets of the server inside a container, or takes those of the previous daemon.
-    /// The calling thread must be in the container's network namespace, whose inode number is
-    /// `netns`.
-    ///
-    /// # Errors
-    /// Fails if the kernel refuses.
-    pub fn in_container(netns: u64) -> Result<Self, StartError> {
-        let key = |part| SocketKey::Container(netns, part);
-        Self::open(
-            SocketAddrV4::new(IN_CONTAINER_ADDRESS, 0),
-            key(DnsPart::Tcp),
-            key(DnsPart::Udp),
-        )
-    }
-
-    fn on_host(listen: SocketAddrV4) -> Result<Self, StartError> {
-        Self::open(
-            listen,
-            SocketKey::Tcp(listen.into()),
-            SocketKey::Udp(listen.into(), 0),
-        )
-    }
-
-    /// Opens both sockets. Port 0 selects any free port.
-    fn open(
-        listen: SocketAddrV4,
-        tcp_key: SocketKey,
-        udp_key: SocketKey,
-    ) -> Result<Self, StartError> {
-        let (tcp, tcp_claim) = weave_sockets::open(tcp_key, || tcp::bind(listen))
-            .map_err(StartError::of("TCP", listen))?;
-        let port = tcp
-            .local_addr()
-            .map_err(StartError::of("TCP", listen))?
-            .port();
-
-        let address = SocketAddrV4::new(*listen.ip(), port);
-        let (udp, udp_claim) = weave_sockets::open(udp_key, || udp::bind(address))
-            .map_err(StartError::of("UDP", listen))?;
-
-        Ok(Self {
-            udp,
-            tcp,
-            address,
-            claims: [tcp_claim, udp_claim],
-        })
-    }
-
-    /// Returns the address of both sockets.
-    #[must_use]
-    pub fn address(&self) -> SocketAddrV4 {
-        self.address
-    }
-}
-
-/// UDP and TCP listener on one address. Stops when dropped.
-struct Listener {
-    address: SocketAddrV4,
-    /// Thread that answers over UDP; `None` inside containers, where a task does.
-    thread: Option<UdpThread>,
-    tasks: Vec<JoinHandle<()>>,
-    _claims: [SocketClaim; 2],
-}
-
-struct UdpThread {
-    socket: Arc<UdpSocket>,
-    /// Closing this pipe stops the thread.
-    stop: io::PipeWriter,
-    handle: std::thread::JoinHandle<()>,
-}
-
-impl Listener {
-    fn start(shared: &Arc<DnsServerState>, listen: SocketAddrV4) -> Result<Self, StartError> {
-        let DnsSockets {
-            udp,
-            tcp,
-            address,
-            claims,
-        } = DnsSockets::on_host(listen)?;
-        if shared.listen.redirects_to(address) {
-            // The firewall rules know the sockets by this option.
-            sockopt::set(&udp, libc::IPPROTO_IP, libc::IP_TRANSPARENT, 1)
-                .map_err(StartError::of("UDP", listen))?;
-            sockopt::set(&tcp, libc::IPPROTO_IP, libc::IP_TRANSPARENT, 1)
-                .map_err(StartError::of("TCP", listen))?;
-        }
-
-        let tcp = TcpListener::from_std(tcp).map_err(StartError::of("TCP", listen))?;
-        let udp = Arc::new(udp);
-        let (stopped, stop) = io::pipe().map_err(StartError::of("UDP", listen))?;
-        let (jobs, waiting) = mpsc::channel(MAX_PENDING + MAX_DELAYED);
-        let ours = (shared.clone(), udp.clone(), stopped);
-        let handle = std::thread::Builder::new()
-            .name("dns".to_owned())
-            .spawn(move || udp::serve(&ours.0, &ours.1, &ours.2, &jobs))
-            .map_err(StartError::of("UDP", listen))?;
-
-        // Same wording as Weave Net (cli.md 5).
-        tracing::info!("Listening for DNS queries on {address}");
-        Ok(Self {
-            address,
-            tasks: vec![
-                tokio::spawn(udp::forward(shared.clone(), udp.clone(), waiting)),
-                tokio::spawn(tcp::serve(shared.clone(), tcp)),
-            ],
-            thread: Some(UdpThread {
-                socket: udp,
-                stop,
-                handle,
-            }),
-            _claims: claims,
-        })
-    }
-
-    fn start_in_container(
-        shared: &Arc<DnsServerState>,
-        udp: Arc<tokio::net::UdpSocket>,
-        tcp: TcpListener,
-        address: SocketAddrV4,
-        claims: [SocketClaim; 2],
-    ) -> Self {
-        let (jobs, waiting) = mpsc::channel(MAX_PENDING + MAX_DELAYED);
-        let answers = udp::serve_task(shared.clone(), udp.clone(), jobs);
-        tracing::debug!(%address, "Listening for DNS queries in a container");
-
-        Self {
-            address,
-            thread: None,
-            _claims: claims,
-            tasks: vec![
-                tokio::spawn(answers),
-                tokio::spawn(udp::forward(shared.clone(), udp, waiting)),
-                tokio::spawn(tcp::serve(shared.clone(), tcp)),
-            ],
-        }
-    }
-
-    /// Stops the listener and waits until its port is free.
-    async fn stop(mut self) {
-        self.halt();
-        for task in &mut self.tasks {
-            let _ = task.await;
-        }
-    }
-
-    fn halt(&mut self) {
-        if let Some(thread) = self.thread.take() {
-            drop(thread.stop);
-            let _ = thread.handle.join();
-        }
-        self.tasks.iter().for_each(JoinHandle::abort);
-    }
-}
-
-impl Drop for Listener {
-    fn drop(&mut self) {
-        self.halt();
-    }
+/// Everything that is needed to create a server, on the host or inside a container.
+struct ServerParts {
+    local: LocalDomain,
+    zone: SharedZone,
+    upstream: Upstream,
+    inside: Option<Inside>,
+    counters: Arc<QueryCounters>,
+    responder: Arc<Mutex<Responder>>,
+    egress: Arc<DnsEgress>,
+    listen: DnsListenMode,
 }
 
 /// Running DNS server; [`DnsServer::stop`] ends it.
@@ -902,33 +757,38 @@ impl DnsServer {
             crate::wire::text(&config.local.domain),
             config.awaits_policy,
         );
-        let common = (
-            Arc::default(),
-            Arc::new(Mutex::new(responder)),
-            Arc::new(egress),
-        );
 
-        let server = Self::new(
-            (config.local, zone),
-            (upstream, None),
-            common,
-            config.listen,
-        );
+        let server = Self::new(ServerParts {
+            local: config.local,
+            zone,
+            upstream,
+            inside: None,
+            counters: Arc::default(),
+            responder: Arc::new(Mutex::new(responder)),
+            egress: Arc::new(egress),
+            listen: config.listen,
+        });
 
         if let DnsListenMode::At(address) = config.listen {
-            let shared = &server.0.0;
+            let shared = server.state();
             shared.add_single(Listener::start(shared, address)?);
         }
         Ok(server)
     }
 
     /// Creates a server without listeners.
-    fn new(
-        (local, zone): (LocalDomain, SharedZone),
-        (upstream, inside): (Upstream, Option<Inside>),
-        (counters, responder, egress): (Arc<QueryCounters>, Arc<Mutex<Responder>>, Arc<DnsEgress>),
-        listen: DnsListenMode,
-    ) -> Self {
+    fn new(parts: ServerParts) -> Self {
+        let ServerParts {
+            local,
+            zone,
+            upstream,
+            inside,
+            counters,
+            responder,
+            egress,
+            listen,
+        } = parts;
+
         let upstream = Arc::new(upstream);
         let of_host = inside.as_ref().map_or(&upstream, |(of_host, _)| of_host);
         let shared = Arc::new(DnsServerState {
@@ -956,6 +816,11 @@ impl DnsServer {
         Self(DnsServerHandle(shared))
     }
 
+    fn state(&self) -> &Arc<DnsServerState> {
+        let Self(handle) = self;
+        &handle.0
+    }
+
     /// Returns a handle for queries about the server's state.
     #[must_use]
     pub fn handle(&self) -> DnsServerHandle {
@@ -970,7 +835,7 @@ impl DnsServer {
     }
 
     fn close(&self) -> BTreeMap<Ipv4Addr, Listener> {
-        let mut listeners = lock(&self.0.0.listeners);
+        let mut listeners = lock(&self.state().listeners);
         listeners.closed = true;
         std::mem::take(&mut listeners.all)
     }

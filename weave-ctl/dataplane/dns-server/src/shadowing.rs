@@ -1,9 +1,9 @@
-//! Keeps the names of members from hiding names outside the local domain; see
-//! [`weave_names::search`].
+//! Prevents a container on another host from shadowing a name outside the cluster, for example by
+//! calling itself `example.com`; see [`weave_names::search`].
 //!
-//! Only upstream servers know whether the outside name exists. The first query waits for them.
-//! Later ones get the remembered result, which is renewed in the background, and which outlasts an
-//! outage of those servers.
+//! Only upstream servers know whether the outside name exists, so the first query waits for them.
+//! `OutsideNames` caches the result for later queries, refreshes it in the background, and keeps it
+//! while those servers are down.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -24,7 +24,8 @@ use crate::wire::{self, DnsResponse, Transport, rcode};
 
 /// Age at which a result is renewed.
 const LIFETIME: Duration = Duration::from_secs(30);
-/// Time for which a query waits for the upstream servers: less than resolvers wait for an answer.
+/// Maximum time for which a query waits for the upstream servers. This is shorter than the timeout
+/// of common resolvers.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of results of one server.
 const MAX_NAMES: usize = 16_384;
@@ -53,11 +54,12 @@ impl OutsideNameCheck {
 pub(crate) struct OutsideRivals {
     /// Whether any is known to exist.
     pub(crate) exists: bool,
-    /// Those that need [`OutsideNames::check`].
+    /// Names that have no recent result, and must be passed to [`OutsideNames::check`].
     pub(crate) unchecked: Vec<OutsideName>,
 }
 
-/// Outside names that the clients of one server may have meant.
+/// Cache that records which outside names exist, among those that the clients of one server may have
+/// meant.
 pub(crate) struct OutsideNames {
     /// Source of this host's search list; `None` if nothing is checked.
     host: Option<Arc<Upstream>>,
@@ -83,8 +85,8 @@ impl OutsideNames {
         }
     }
 
-    /// Returns what is known about the outside names that some of these answers have no right to
-    /// hide.
+    /// Returns the outside names that `answers` would shadow without permission: whether any of them is
+    /// known to exist, and which still have to be checked.
     pub(crate) fn rivals(
         &self,
         zone: &Zone,
@@ -102,7 +104,8 @@ impl OutsideNames {
 
         let mut names = self.hidden_names(zone, wanted, querier, answers);
 
-        // A name that the client may not look up can't be meant, and must not leave the host.
+        // Skip the names that the client's rules forbid. It cannot have meant them, and checking them
+        // would leak them to an upstream server.
         if let Some(rules) = rules {
             names.retain(|outside| {
                 rules.may_resolve(&outside.name) && rules.denial_of(&outside.name).is_none()
@@ -122,7 +125,8 @@ impl OutsideNames {
         }
     }
 
-    /// Returns the outside names that the querier would get without the answers that have no grant.
+    /// Returns the outside names that the querier's resolver would try if the zone did not answer. Only
+    /// considers answers from hosts without a grant to shadow the name.
     fn hidden_names(
         &self,
         zone: &Zone,
@@ -141,8 +145,8 @@ impl OutsideNames {
             return Vec::new();
         }
 
-        // Containers that ask at the host's address get the local domain from their host name, or
-        // from `attach`.
+        // Assume that a container which queries the host's address has the local domain in its search
+        // list. It gets that from its host name, or from `attach`.
         let domain = wire::text(wanted.domain);
         let search = self.search_list(zone, querier);
         let searches_domain = search.domains.contains(&domain)
@@ -191,8 +195,8 @@ impl OutsideNames {
             .map(|server| server.ip())
     }
 
-    /// Returns the search list of a querier. Runtimes copy the host's domains, so they stand in for
-    /// unknown ones.
+    /// Returns the search list of a querier. If that is unknown, returns the host's domains, because
+    /// container runtimes copy them.
     pub(crate) fn search_list(&self, zone: &Zone, querier: DnsClient) -> SearchList {
         if let Some(known) = zone.containers.search_list(querier) {
             return known.clone();
@@ -226,7 +230,8 @@ impl OutsideNames {
 
     async fn update(self: Arc<Self>, name: OutsideName, upstream: Arc<Upstream>) {
         let asked = Instant::now();
-        // This wait is outside the time limit, after which the name counts as missing.
+        // Acquire the permit before the timeout starts, so that queueing does not make a name count as
+        // missing.
         let _permit = self.checks.acquire().await;
         if lock(&self.known)
             .get(&name)
@@ -270,8 +275,8 @@ fn ends_in_compose_network(name: &str) -> bool {
         .is_some_and(|(_, label)| label.contains('_'))
 }
 
-/// Returns whether a name has addresses of its own; `None` if no server says. A wildcard in a
-/// search domain does not count, because it would take all names from the cluster.
+/// Returns whether a name has addresses of its own; `None` if no server answers. A match with a
+/// wildcard record in a search domain does not count, or it would override every name in the cluster.
 async fn exists(name: &OutsideName, upstream: &Upstream) -> Option<bool> {
     if name.is_reserved() {
         return Some(true);

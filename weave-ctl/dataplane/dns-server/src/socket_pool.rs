@@ -13,8 +13,8 @@ use super::client_networks::BridgeAddresses;
 use super::upstream::{IN_CONTAINER_ADDRESS, lock};
 use weave_netlink::Netns;
 
-/// Time for which a socket may be reused. Reuse pays, because creating a socket costs more than the
-/// rest of a query. The time is short and a socket serves one query at a time, so the port stays
+/// Time for which a socket may be reused. Creating a socket costs more than the rest of a query, so
+/// reuse is worthwhile. The time is short and a socket serves one query at a time, so its port stays
 /// unpredictable.
 const MAX_AGE: Duration = Duration::from_secs(1);
 /// Maximum number of idle sockets.
@@ -32,14 +32,15 @@ pub(crate) struct PooledSocket {
 pub(crate) struct SocketPool {
     /// Idle sockets, the last used at the end.
     idle: Mutex<Vec<PooledSocket>>,
-    /// Socket in the container whose Docker server is asked; `None` if queries leave from the host.
+    /// A socket inside the container whose embedded Docker DNS server is queried. It identifies the
+    /// network namespace for new sockets. `None` if queries leave from the host.
     container: Option<Arc<UdpSocket>>,
     /// Bridges on which a container can forge the address of a server.
     pub(crate) unchecked_bridges: Mutex<BridgeAddresses>,
 }
 
-/// Opens a non-blocking socket in the container that `other` is in, at the address whose queries
-/// aren't redirected.
+/// Opens a non-blocking socket in the same container as `other`. The socket is bound to
+/// `IN_CONTAINER_ADDRESS`, so that its queries are not redirected back to WeaveDNS.
 pub(crate) async fn open_beside(other: &(impl AsRawFd + Sync), kind: Type) -> io::Result<Socket> {
     let container = Netns::of_socket(other).map_err(io::Error::other)?;
     let opened = container
@@ -94,13 +95,14 @@ impl SocketPool {
         })
     }
 
-    /// Makes a connected socket ignore the bridges of containers, except the one that leads to its
-    /// server. A forged response would reach all other containers through the cache.
+    /// Makes a connected socket drop packets that arrive on container bridges, except on the bridge that
+    /// leads to its server. Otherwise a container could forge a response and poison the cache for all
+    /// other containers.
     fn shield(&self, socket: &UdpSocket, server: SocketAddr) -> io::Result<()> {
         let source = socket.local_addr()?.ip();
 
-        // An address of this host may be the published port of a container. The kernel drops
-        // packets that forge it.
+        // A server at an address of this host needs no filter, because the kernel drops packets that
+        // forge such a source. It may also be a container's published port, which replies over a bridge.
         if source == server.ip() || source.is_loopback() {
             return Ok(());
         }
@@ -133,7 +135,7 @@ impl SocketPool {
 /// Returns a socket filter that drops what arrives on these interfaces (socket(7),
 /// `SO_ATTACH_FILTER`).
 fn ignore_interfaces(indices: impl Iterator<Item = u32>) -> Vec<SockFilter> {
-    /// A filter has room for 4,096 instructions.
+    /// Each interface takes two instructions, and a filter may have 4,096.
     const MAX_INTERFACES: usize = 2000;
     const LOAD: u16 = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16;
     const JUMP_IF_EQUAL: u16 = (libc::BPF_JMP | libc::BPF_JEQ) as u16;
@@ -159,14 +161,16 @@ mod tests {
     #[tokio::test]
     async fn sockets_are_reused_briefly_and_only_for_the_same_server() {
         let sockets = SocketPool::default();
-        let one = "127.0.0.1:9".parse().unwrap();
-        let two = "127.0.0.2:9".parse().unwrap();
+        let first_server = "127.0.0.1:9".parse().unwrap();
+        let second_server = "127.0.0.2:9".parse().unwrap();
         let port = |c: &PooledSocket| c.socket.local_addr().unwrap().port();
-        let first = sockets.get(one).await.unwrap();
+
+        let first = sockets.get(first_server).await.unwrap();
         let used = port(&first);
         sockets.put_back(first);
-        let other = sockets.get(two).await.unwrap();
-        assert_eq!(other.socket.peer_addr().unwrap(), two);
+
+        let other = sockets.get(second_server).await.unwrap();
+        assert_eq!(other.socket.peer_addr().unwrap(), second_server);
         sockets.put_back(PooledSocket {
             created: Instant::now().checked_sub(MAX_AGE).unwrap(),
             ..other
@@ -176,23 +180,27 @@ mod tests {
             1,
             "old sockets are not returned to the pool"
         );
-        let again = sockets.take(one).unwrap();
+
+        let again = sockets.take(first_server).unwrap();
         assert_eq!(port(&again), used);
+
         sockets.idle.lock().unwrap().push(PooledSocket {
             created: Instant::now().checked_sub(MAX_AGE).unwrap(),
             ..again
         });
         assert!(
-            sockets.take(one).is_none(),
+            sockets.take(first_server).is_none(),
             "old sockets are not reused, as their port may be known"
         );
+
         let mut many = Vec::new();
         for _ in 0..=MAX_IDLE {
-            many.push(sockets.get(two).await.unwrap());
+            many.push(sockets.get(second_server).await.unwrap());
         }
         for used in many {
             sockets.put_back(used);
         }
+
         assert!(sockets.idle.lock().unwrap().len() <= MAX_IDLE);
     }
 }

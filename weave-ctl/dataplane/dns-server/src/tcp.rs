@@ -1,4 +1,7 @@
 //! DNS over TCP (RFC 7766): several queries per connection, answered out of order.
+//!
+//! `serve` accepts connections, and runs one task for each. That task answers local names at once,
+//! and keeps reading while earlier queries wait for upstream servers.
 
 use std::collections::VecDeque;
 use std::io;
@@ -33,7 +36,7 @@ use crate::wire::Transport;
 /// Maximum number of connections, of which one client gets at most half. Further connections are
 /// closed at once.
 const MAX_CONNECTIONS: usize = 256;
-/// The same inside a container. Each container has a server of its own.
+/// Maximum number of connections to a server inside a container, which has only that one client.
 const MAX_CONNECTIONS_IN_CONTAINER: usize = 64;
 /// Time after which a connection without a complete query is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -188,10 +191,10 @@ pub(crate) fn arrival_of(stream: &TcpStream, source: Ipv4Addr) -> io::Result<Que
     })
 }
 
-/// Returns when a connection was established, which may be long before it was accepted. Nothing
-/// must have been sent on it.
+/// Returns when a connection was established, which may be long before it was accepted. This uses the
+/// time since data was last sent, so it only works before the first response.
 fn established_at(stream: &TcpStream) -> io::Result<std::time::Instant> {
-    /// Longest tick of the kernel's clock, by which the age may be too small.
+    /// Longest tick of the kernel's clock. The reported age can be too small by up to this much.
     const TICK: Duration = Duration::from_millis(10);
 
     let now = std::time::Instant::now();
@@ -229,7 +232,8 @@ pub(crate) async fn resolve_upstream(
         None => match shared.pending.acquire(source) {
             Some(slot) => {
                 forward_one(
-                    (shared, upstream),
+                    shared,
+                    upstream,
                     key.into(),
                     &request,
                     slot,

@@ -1,5 +1,8 @@
-//! DNS over UDP: a thread answers local and cached names at once and hands other queries to tasks
-//! that ask upstream servers.
+//! DNS over UDP.
+//!
+//! A `Responder` reads queries in batches, and answers local and cached names at once. It runs on a
+//! dedicated thread for the host's addresses, and in a task for each container. Every other query
+//! becomes a `DeferredQuery`, which `forward` resolves in a task of its own.
 
 use std::io::{self, PipeReader};
 use std::net::{IpAddr, SocketAddrV4, UdpSocket};
@@ -123,8 +126,7 @@ pub(crate) struct Responder {
     responses: Vec<Vec<u8>>,
     endpoints: Vec<DatagramEndpoints>,
     key: Vec<u8>,
-    /// Start of the current second, and the number of refusals in it.
-    refusals: (Instant, u32),
+    refusals: RefusalLimit,
 }
 
 impl Responder {
@@ -136,7 +138,10 @@ impl Responder {
             responses: vec![Vec::new(); MAX_BATCH],
             endpoints: Vec::with_capacity(MAX_BATCH),
             key: Vec::new(),
-            refusals: (Instant::now(), 0),
+            refusals: RefusalLimit {
+                since: Instant::now(),
+                count: 0,
+            },
         }
     }
 
@@ -169,7 +174,7 @@ impl Responder {
             let client = shared.identify(&arrival);
             let verdict = shared.answer(builder, request, &zone, client, &arrival, out);
             shared.counters.count(verdict);
-            if verdict == QueryVerdict::Refused && !may_refuse(refusals) {
+            if verdict == QueryVerdict::Refused && !refusals.allow() {
                 out.clear();
             }
 
@@ -178,11 +183,7 @@ impl Responder {
                     message: request.into(),
                     arrival,
                 };
-                match shared.delayed.acquire(arrival.source) {
-                    // The queue has room for all slots.
-                    Some(slot) => drop(jobs.try_send(DeferredQuery::Delay(from, request, slot))),
-                    None => shared.counters.count(QueryVerdict::Refused),
-                }
+                defer_until_ready(shared, jobs, from, request);
             }
 
             if verdict == QueryVerdict::Forward && put_key(request, Transport::Udp, key) {
@@ -225,14 +226,39 @@ impl Responder {
     }
 }
 
-/// Counts a refusal. Returns false if the limit for this second is exceeded.
-fn may_refuse((since, count): &mut (Instant, u32)) -> bool {
-    if since.elapsed() >= Duration::from_secs(1) {
-        *since = Instant::now();
-        *count = 0;
+/// Queues a query that cannot be answered yet. Drops it if its client has too many waiting already.
+fn defer_until_ready(
+    shared: &DnsServerState,
+    jobs: &mpsc::Sender<DeferredQuery>,
+    from: DatagramEndpoints,
+    request: DnsRequest,
+) {
+    match shared.delayed.acquire(request.arrival.source) {
+        // The queue has room for as many queries as there are slots, so it is never full.
+        Some(slot) => drop(jobs.try_send(DeferredQuery::Delay(from, request, slot))),
+        None => shared.counters.count(QueryVerdict::Refused),
     }
-    *count += 1;
-    *count <= MAX_REFUSALS
+}
+
+/// Rate limit for REFUSED responses.
+struct RefusalLimit {
+    /// Start of the current second.
+    since: Instant,
+    /// Number of refusals in the current second.
+    count: u32,
+}
+
+impl RefusalLimit {
+    /// Counts a refusal. Returns false if the limit for this second is exceeded.
+    fn allow(&mut self) -> bool {
+        if self.since.elapsed() >= Duration::from_secs(1) {
+            self.since = Instant::now();
+            self.count = 0;
+        }
+
+        self.count += 1;
+        self.count <= MAX_REFUSALS
+    }
 }
 
 impl DeferredQuery {
@@ -246,7 +272,8 @@ impl DeferredQuery {
                 let mut out = Vec::new();
                 let upstream = shared.upstream(query.bypasses_docker);
                 forward_one(
-                    (shared, upstream),
+                    shared,
+                    upstream,
                     query.key,
                     &query.request,
                     query.slot,
@@ -289,7 +316,8 @@ pub async fn forward<S: AsRawFd + Send + Sync + 'static>(
 /// Resolves one query through upstream servers and writes the response to `out`: SERVFAIL if no
 /// server answers.
 pub(crate) async fn forward_one(
-    (shared, upstream): (&DnsServerState, &Arc<Upstream>),
+    shared: &DnsServerState,
+    upstream: &Arc<Upstream>,
     key: Box<[u8]>,
     request: &[u8],
     slot: QuotaSlot,

@@ -29,8 +29,8 @@ use super::wire::{self, DnsMessageReader, Query, Question, Transport, rcode};
 
 /// Time that a server has to answer before the next one is asked too.
 const HEAD_START: Duration = Duration::from_secs(2);
-/// The same for a server that has recently been silent. That is enough for a nearby one to show
-/// that it is back.
+/// Head start of a server that has recently failed to answer. It is long enough for a nearby server
+/// to show that it is back.
 const SHORT_HEAD_START: Duration = Duration::from_millis(150);
 /// Time for which a silent server gets the short head start.
 const SILENT_FOR: Duration = Duration::from_secs(30);
@@ -66,13 +66,13 @@ pub(crate) type Reply = Option<Arc<[u8]>>;
 pub(crate) struct Upstream {
     resolv: Mutex<ResolvConf>,
     timeout: Duration,
-    /// `None` for the servers of one container. Docker's records have a TTL of ten minutes, but
-    /// change earlier.
+    /// Response cache; `None` for the servers of a single container. Docker's server gives its records a
+    /// TTL of ten minutes although they change sooner, so they must not be cached.
     cache: Option<Mutex<ResponseCache>>,
     sockets: SocketPool,
     started: Instant,
     in_progress: Mutex<HashMap<Key, watch::Receiver<Option<Reply>>>>,
-    /// Servers that a later one has overtaken, with the time of that.
+    /// Servers that failed to answer before a later server did, and when that first happened.
     silent: Mutex<HashMap<SocketAddr, Instant>>,
 }
 
@@ -137,7 +137,8 @@ impl Upstream {
         lock(&self.resolv).set_redirected_addresses(redirected);
     }
 
-    /// Sets the bridges from which no response counts, unless the server is behind them.
+    /// Sets the container bridges on which responses are dropped as possibly forged, unless the queried
+    /// server is behind that bridge.
     pub(crate) fn set_unchecked_bridges(&self, bridges: BridgeAddresses) {
         *lock(&self.sockets.unchecked_bridges) = bridges;
     }
@@ -227,7 +228,7 @@ impl Upstream {
         let mut silent = lock(&self.silent);
         silent.retain(|_, since| since.elapsed() < SILENT_FOR);
 
-        // The last server must be reached in time, however short the timeout is.
+        // Shorten the head start if necessary, so that even the last server is asked before the timeout.
         let head_start =
             HEAD_START.min(self.timeout / u32::try_from(servers.len().max(1)).unwrap_or(u32::MAX));
         let mut attempts = VecDeque::new();
@@ -347,15 +348,16 @@ impl Upstream {
     }
 }
 
-/// Waits for a time that may have come. Tokio's timers alone would wait for the next full
-/// millisecond.
+/// Sleeps until `time`, or returns at once if that has passed. Tokio's timer alone would wait for the
+/// next full millisecond even then.
 async fn wait_until(time: tokio::time::Instant) {
     if tokio::time::Instant::now() < time {
         tokio::time::sleep_until(time).await;
     }
 }
 
-/// Returns false for response codes that say more about the server than about the name.
+/// Returns whether a response says something about the name. SERVFAIL, NOTIMP and REFUSED only
+/// describe the server, so another server should be tried.
 fn is_conclusive(answer: &[u8]) -> bool {
     let header = DnsMessageReader::new(answer).header();
     header.is_some_and(|header| {
@@ -391,7 +393,7 @@ fn type_and_class<'a>(question: &Question<'a>) -> Option<&'a [u8]> {
     question.bytes.get(question.name.len()..)
 }
 
-/// Returns the request with a random ID, against forged responses.
+/// Returns a copy of the request with a random ID, which makes responses harder to forge.
 fn with_new_id(request: &[u8]) -> (u16, Vec<u8>) {
     let id: u16 = rand::random();
     let mut sent = request.to_vec();

@@ -331,8 +331,8 @@ pub(crate) fn query(name: &[u8], kind: u16, udp_size: Option<u16>) -> Vec<u8> {
     out
 }
 
-/// Returns labels in wire format as text, in lower case and without a final dot. Bytes that no host
-/// name has become `?`.
+/// Converts labels from wire format to lower-case text without a final dot. Bytes that are not valid
+/// in a host name become `?`.
 pub(crate) fn text(mut labels: &[u8]) -> String {
     let mut text = String::with_capacity(labels.len());
     while let [length @ 1..=u8::MAX, rest @ ..] = labels
@@ -371,6 +371,7 @@ mod tests {
         let starts = |name: &[u8]| labels(name).map(Iterator::collect::<Vec<_>>);
         assert_eq!(starts(b"\x01a\x02bc\0"), Some(vec![0, 2]));
         assert_eq!(starts(b"\0"), Some(vec![]));
+
         for bad in [
             &b""[..],
             b"\x01a",
@@ -398,6 +399,7 @@ mod tests {
                 "{bytes:?}"
             );
         }
+
         let long = [
             [b"\x3f".as_slice(), &[b'a'; 63]].concat().repeat(4),
             vec![0; 5],

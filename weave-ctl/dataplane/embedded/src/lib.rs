@@ -1,5 +1,7 @@
-//! Files that `weave-ctl` contains, so that one file is a whole installation. `cargo xtask
-//! build-ebpf` builds them.
+//! Files that are embedded in `weave-ctl`, so that the one binary is a complete installation.
+//!
+//! `cargo xtask build-ebpf` builds the BPF objects and the static helper programs. This crate stores
+//! each of them compressed, as an `EmbeddedFile`.
 
 /// File that is compiled into the program.
 #[derive(Debug)]

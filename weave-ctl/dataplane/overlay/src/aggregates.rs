@@ -1,4 +1,5 @@
-//! Reader of the maps in which the BPF programs count aggregates (control.md 9.2).
+//! Reads the maps in which the BPF programs count connections and bytes. Each entry, called an
+//! aggregate, sums up a group of similar connections (control.md 9.2).
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -16,19 +17,22 @@ const FLAGS: &str = "AGGR_FLAGS";
 const EVENTS: &str = "AGGR_EVENTS";
 /// Maps that the fast path and the filters of network policy share.
 pub(crate) const MAPS: [&str; 5] = [AGGREGATES, QUOTAS, FLAGS, EVENTS, "AGGR_FLOWS"];
-/// Time after which an unused entry is removed: normally, and if half of its quota is taken.
-const IDLE: (Duration, Duration) = (Duration::from_secs(120), Duration::from_secs(3));
+/// Time after which an unused entry is removed.
+const MAX_IDLE: Duration = Duration::from_secs(120);
+/// Time after which an unused entry is removed if more than half of its quota is in use.
+const MAX_IDLE_WHEN_CROWDED: Duration = Duration::from_secs(3);
 
 /// The programs' counts since the last [`AggregateMaps::read`].
 #[derive(Debug, Default)]
 pub struct AggregateReading {
     /// Increase of each changed entry since the previous reading.
     pub counted: Vec<(AggregateKey, AggregateCounts)>,
-    /// Number of connections for which there was no room, with the interface index of their port.
+    /// For each port's interface index, the number of connections that were not counted because its
+    /// quota was full.
     pub lost: Vec<(u32, u64)>,
 }
 
-/// Open maps.
+/// Handles of the pinned BPF maps, and the counts from the previous reading.
 pub struct AggregateMaps {
     aggregates: HashMap<MapData, AggregateKey, AggregateCounts>,
     quotas: HashMap<MapData, u32, AggregateQuota>,
@@ -42,7 +46,7 @@ impl AggregateMaps {
     /// Opens the pinned maps.
     ///
     /// # Errors
-    /// Fails if the programs are not loaded. The other functions fail if the kernel refuses.
+    /// Fails if the programs are not loaded.
     pub fn open(bpf_dir: &Path) -> anyhow::Result<Self> {
         Ok(Self {
             aggregates: open(bpf_dir, AGGREGATES)?,
@@ -62,7 +66,7 @@ impl AggregateMaps {
         self.events.as_fd().try_clone_to_owned()
     }
 
-    /// Returns whether the last reading has left no entry.
+    /// Returns whether no entries remained after the last reading.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.known.is_empty()
@@ -107,7 +111,11 @@ impl AggregateMaps {
             let is_crowded = quotas
                 .get(&key.quota())
                 .is_some_and(|quota| quota.used > key.limit() / 2);
-            let max_idle = if is_crowded { IDLE.1 } else { IDLE.0 };
+            let max_idle = if is_crowded {
+                MAX_IDLE_WHEN_CROWDED
+            } else {
+                MAX_IDLE
+            };
             if now - changed < max_idle {
                 self.known.insert(key, (counts, changed));
                 *used.entry(key.quota()).or_default() += 1;

@@ -22,8 +22,7 @@ pub struct LearntMac {
     pub age: Duration,
 }
 
-/// Part of the kernel that exchanges VXLAN with other hosts. Its state outlives the daemon. Methods
-/// fail if the kernel refuses.
+/// Kernel datapath that exchanges VXLAN packets with other hosts. Its state outlives the daemon.
 pub trait Backend: Send + Sync {
     /// Adds the VXLAN device for a UDP port, or replaces it. The first device is the main one.
     ///

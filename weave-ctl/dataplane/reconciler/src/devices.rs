@@ -18,7 +18,7 @@ use crate::{Config, Repairs};
 /// changes of them.
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Returns how the bridge has to be, with this MTU in bytes.
+/// Returns the desired configuration of the bridge, with the given MTU in bytes.
 pub(crate) fn bridge_config(config: &Config, mtu: u32) -> BridgeConfig {
     BridgeConfig {
         name: config.options.weave_bridge.clone(),

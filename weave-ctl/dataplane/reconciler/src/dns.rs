@@ -25,8 +25,8 @@ pub(crate) async fn update_addresses(server: &DnsServerHandle, config: &Config, 
     }
 }
 
-/// Returns whether a device is the gateway of a named network, and the server doesn't answer
-/// queries from it yet.
+/// Returns whether a device is the gateway of a named network whose queries the DNS server does not
+/// accept yet.
 pub(crate) fn is_new_gateway(server: &DnsServerHandle, link: &Link) -> bool {
     if !link.is_gateway() {
         return false;

@@ -1,5 +1,5 @@
-//! The part of the data path that the daemon's loop drives itself. Nothing here waits, so
-//! heartbeats go on whatever the other tasks wait for.
+//! The part of the data path that the daemon's loop drives itself. Nothing here blocks, so heartbeats
+//! continue even while other tasks are stuck.
 //!
 //! `PathDriver` sends and receives heartbeats and drives sleeve directly. Commands that need the
 //! kernel, and so may block, are queued for the worker task.
@@ -40,7 +40,7 @@ use crate::overlays::{Overlays, SharedSleeve};
 use crate::streams::Streams;
 use crate::worker::WorkerCommand;
 
-/// Number of waiting commands at which peers may add no more.
+/// Length of the worker's queue at which commands that open new paths or tunnels are refused.
 const MAX_BACKLOG: usize = 16_384;
 /// Maximum number of heartbeats that are read at once.
 const BATCH: usize = 256;
@@ -114,8 +114,8 @@ async fn report_traffic(mut sampler: TrafficSampler, node: NodeHandle) {
     }
 }
 
-/// Returns the answer that refuses a command while the worker is overloaded; `None` if it must be
-/// carried out anyway.
+/// Returns the node input that rejects a command while the worker is overloaded. Returns `None` for
+/// commands that must be carried out anyway.
 fn refusal(command: &KernelCommand) -> Option<NodeInput> {
     const REASON: &str = "the kernel of this host is too slow for further changes";
 
@@ -185,8 +185,8 @@ impl PathDriver {
         Ok(self.dispatch(events))
     }
 
-    /// Returns the heartbeats that have arrived, also if the runtime hasn't noticed them yet. It
-    /// makes no system call.
+    /// Returns the heartbeats that have arrived, even if the runtime has not noticed them yet. Makes no
+    /// system call.
     pub fn take_heartbeats(&mut self) -> Vec<Heartbeat> {
         let events = self.ring.as_mut().map(|ring| ring.get_mut().take());
         self.dispatch(events.unwrap_or_default())
@@ -208,7 +208,7 @@ impl PathDriver {
         heartbeats
     }
 
-    /// Carries out a command. Returns the input with which the node has to be answered, if any.
+    /// Carries out a command. Returns the reply that the caller must pass to the node, if any.
     pub fn execute(&mut self, command: PathCommand) -> Option<NodeInput> {
         match command {
             PathCommand::Heartbeat {
@@ -256,7 +256,8 @@ impl PathDriver {
         None
     }
 
-    /// Takes a TCP stream that a neighbour has opened, or closes it if its ticket is not known.
+    /// Starts serving a TCP stream that a neighbour has opened. Closes the stream instead if this host
+    /// has not issued its `ticket`.
     pub fn accept_stream(&mut self, ticket: u64, stream: Stream) {
         if let Some((peer, sleeve)) = self.streams.redeem(ticket).zip(self.sleeve.clone()) {
             let stream = std::future::ready(Ok(stream));
@@ -352,7 +353,7 @@ impl PathDriver {
         self.host.send(WorkerCommand::Allowed);
     }
 
-    /// Sets the addresses of the peers that the operator has given.
+    /// Sets the addresses of the peers that the operator has configured.
     pub fn set_given_peers(&self, peers: Vec<std::net::SocketAddr>) {
         self.host.firewall.set_given_peers(peers);
     }

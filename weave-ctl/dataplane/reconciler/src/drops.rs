@@ -1,5 +1,5 @@
-//! Finds the counters of dropped packets that keep rising. A total cannot show that, and a few
-//! drops are normal while a peer restarts or a route changes.
+//! Detects drop counters that keep rising. A non-zero total is no sign of a fault, because a few drops
+//! are normal while a peer restarts or a route changes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -25,8 +25,8 @@ pub(crate) struct DropHistory {
 }
 
 impl DropHistory {
-    /// Records the counters of an overlay. The first sample is no rise, as BPF's counters outlive a
-    /// daemon.
+    /// Records the counters of an overlay. The first sample does not count as a rise, because the BPF
+    /// counters include the drops under earlier daemons.
     pub(crate) fn sample(
         &mut self,
         now: Now,
@@ -39,8 +39,8 @@ impl DropHistory {
             let rises = self.rises.entry((overlay, reason.to_owned())).or_default();
             let more = total.saturating_sub(before.get(reason).copied().unwrap_or(0));
 
-            // Sending fails whenever an interface is down for a moment. Separate outages are not
-            // one lasting fault.
+            // Sending fails whenever an interface is down for a moment. Start over after a sample without
+            // errors, so that separate outages do not add up to one lasting fault.
             if more == 0 && reason == "send_error" {
                 rises.clear();
             }
@@ -51,7 +51,7 @@ impl DropHistory {
         self.latest.insert(overlay, counters);
     }
 
-    /// Returns the kinds of drops that go on.
+    /// Returns the kinds of drops that are still occurring.
     pub(crate) fn rising(&self, now: Now) -> Vec<RisingDrops> {
         self.rises
             .iter()
@@ -82,11 +82,13 @@ mod tests {
     fn reported(totals: &[u64]) -> Option<u64> {
         let mut history = DropHistory::default();
         let mut now = Now::ZERO;
+
         for total in totals {
             now += Duration::from_secs(5);
             let counters = ["drop_ttl", "encap"].map(|name| (name.to_owned(), *total));
             history.sample(now, "fastdp", counters.into());
         }
+
         let rising = history.rising(now);
         assert!(rising.iter().all(|drops| drops.reason == "ttl"));
         rising.first().map(|drops| drops.packets)
@@ -97,6 +99,7 @@ mod tests {
         let mut history = DropHistory::default();
         let mut now = Now::ZERO;
         let mut counts = Vec::new();
+
         for total in [0, 10, 10, 20, 20, 30, 40, 50, 50] {
             now += Duration::from_secs(5);
             history.sample(
@@ -106,6 +109,7 @@ mod tests {
             );
             counts.push(history.rising(now).len());
         }
+
         assert_eq!(counts, [0, 0, 0, 0, 0, 0, 0, 1, 0]);
     }
 
@@ -113,7 +117,8 @@ mod tests {
     fn only_drops_that_go_on_are_reported() {
         assert_eq!(reported(&[0, 1, 2, 3]), Some(3));
         assert_eq!(reported(&[0, 1, 1, 1, 1, 2, 2, 2, 2, 3]), Some(3));
-        // Those of an earlier daemon, a burst, rare ones, and ones that have ended.
+
+        // Not reported: drops under an earlier daemon, one burst, rare drops, and drops that have ended.
         assert_eq!(reported(&[900, 901, 902]), None);
         assert_eq!(reported(&[0, 5000, 9000, 9000]), None);
         assert_eq!(

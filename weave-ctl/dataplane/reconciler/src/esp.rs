@@ -31,8 +31,8 @@ use crate::{Config, Repairs};
 /// (commit 26101f5ab6bd).
 const MIN_KERNEL_FOR_SOURCE_IP: [u32; 2] = [5, 19];
 
-/// Returns whether the VXLAN device sends from `local`. Otherwise its packets match none of the
-/// tunnel's states.
+/// Returns whether the VXLAN device will send to `remote` from the address `local`. If not, its
+/// packets would match none of the tunnel's IPsec states.
 fn device_sends_from(local: IpAddr, remote: SocketAddr) -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let version = release
@@ -131,8 +131,8 @@ impl EspManager {
             .is_ok_and(|tunnels| !tunnels.is_empty())
     }
 
-    /// Returns whether a next hop of an earlier daemon matches this daemon's encryption options,
-    /// and still has its tunnel.
+    /// Returns whether a next hop of the previous daemon can stay in use. It must match this daemon's
+    /// encryption options, and if it is encrypted, its tunnel must still exist.
     pub(crate) fn may_keep(&self, config: &Config, hop: &NextHop) -> bool {
         if hop.flags & NextHop::ENCRYPTED == 0 {
             return !config.is_encrypted
@@ -294,8 +294,8 @@ impl EspManager {
         self.announce(host, owner, answer).await;
     }
 
-    /// Tells the node of a new tunnel once the firewall refuses unencrypted VXLAN from its peer, or
-    /// of a failure at once.
+    /// Reports the result of opening a tunnel to the node. A failure is reported at once. A success is
+    /// only reported once the firewall drops unencrypted VXLAN from the peer.
     async fn announce(
         &self,
         host: &SharedHost,
@@ -326,7 +326,8 @@ impl EspManager {
         });
     }
 
-    /// Begins to encrypt. `announced` is the key of a Weave Net peer.
+    /// Starts encrypting on a tunnel. `announced` contains the key parameters that a Weave Net peer has
+    /// sent.
     pub(crate) async fn activate(
         &mut self,
         host: &SharedHost,
@@ -359,8 +360,8 @@ impl EspManager {
         }
     }
 
-    /// Removes the closed tunnels to an address that now has an unencrypted path. If the result is
-    /// `true`, [`Self::check`] has to follow.
+    /// Removes the closed tunnels to an address that now has an unencrypted path. If this returns
+    /// `true`, the caller must call [`Self::check`] next.
     pub(crate) fn remove(&mut self, remote: SocketAddr) -> bool {
         let Ok(tunnels) = &mut self.tunnels else {
             return false;
@@ -396,7 +397,7 @@ impl EspManager {
         );
 
         for owner in checked.worn {
-            // Weave Net cannot replace keys.
+            // Only ask for new keys on tunnels to weave peers, because Weave Net cannot replace keys.
             if let TunnelOwner::Weave(id) = owner {
                 host.node
                     .tell(NodeInput::Path(PathInput::Tunnel(id, TunnelEvent::Worn)))
@@ -457,8 +458,7 @@ impl EspManager {
         repairs.add("ipsec", format!("{} {fault}", device::NAME), result.await);
     }
 
-    /// Deletes all tunnels and their device. All VXLAN traffic must have stopped, as it would leave
-    /// unencrypted.
+    /// Deletes all tunnels and their device. Stop all VXLAN traffic first, or it would leave unencrypted.
     pub(crate) async fn clear(self, nl: &Netlink) -> Result<(), NetError> {
         self.tunnels.map_or(Ok(()), Tunnels::clear)?;
         device::remove(nl).await

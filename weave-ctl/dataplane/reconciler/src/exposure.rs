@@ -31,10 +31,11 @@ use weave_types::ipv6_range::Ipv6Range;
 use crate::handle::SharedHost;
 use crate::{Config, Repairs, TrafficRules};
 
-/// Pause after the firewall or the disk has refused a change of the named networks.
+/// Delay before a retry, if the rules for changed named networks could not be installed or saved.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Keeps the rules in step with the node's networks, once their table is complete.
+/// Updates the firewall rules whenever the named networks change. Starts only once the node has
+/// loaded all networks.
 pub(crate) async fn follow_networks(host: Arc<SharedHost>) {
     let mut changes = host.node.network_changes();
     changes.mark_changed();
@@ -55,7 +56,7 @@ pub(crate) async fn follow_networks(host: Arc<SharedHost>) {
     }
 }
 
-/// Why a list is installed.
+/// Reason for installing a list of exposed addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum InstallStep {
     /// A change has failed, and the earlier list is restored.
@@ -73,7 +74,8 @@ pub(crate) struct Exposure {
     traffic_rules: TrafficRules,
     /// Range that gives the bridge IPv6 addresses.
     ipv6: Option<Ipv6Range>,
-    /// Addresses that this host may use. The others stay in the list, but not on the bridge.
+    /// Addresses that this host may use. Any other exposed address stays in `list`, but is taken off the
+    /// bridge.
     allowed: watch::Sender<AddressUse>,
     /// Exposed addresses, without the IPv6 addresses that are derived from the IPv4 ones.
     list: Mutex<Vec<ExposedAddress>>,
@@ -86,23 +88,24 @@ pub(crate) struct Exposure {
     secondary: Mutex<BTreeSet<String>>,
     gateway: Mutex<ManagedTable>,
     marking: Mutex<ManagedTable>,
-    /// Listing of the gateway's rules after the latest attempt to install them, for readers that
-    /// must not wait for the firewall.
+    /// The gateway's rules as the firewall listed them after the last attempt to install them. Kept here
+    /// for readers that must not wait for the firewall.
     rules: Mutex<Option<String>>,
     /// Whether the latest installation has failed, so that `rules` may not be the wanted ones.
     has_failed: AtomicBool,
     support: Mutex<BarrierSupport>,
 }
 
-/// Which parts of the [`barrier`] have worked on this host; `None` before the first attempt.
+/// Which parts of the [`barrier`] have worked on this host; `None` before the first attempt. The
+/// barrier keeps the host closed to containers even if another program flushes the firewall.
 #[derive(Default)]
 struct BarrierSupport {
     filter: Option<bool>,
     marking: Option<bool>,
 }
 
-/// Records the result of an attempt. A failure is tolerated if the kernel has never accepted this
-/// part: the nftables rules alone must then suffice.
+/// Records whether a part of the barrier could be installed. A failure is ignored if that part has
+/// never worked on this kernel, in which case the host relies on the nftables rules alone.
 fn tolerate_unsupported(
     has_worked: &mut Option<bool>,
     result: Result<(), NetError>,
@@ -211,8 +214,8 @@ impl Exposure {
         self.allowed.borrow().allows(address.ip())
     }
 
-    /// Takes the addresses from the bridge that an ephemeral host may not use, and puts back those
-    /// that it may use again.
+    /// Removes the addresses from the bridge that an ephemeral host's lease no longer covers, and
+    /// restores those that it covers again.
     pub(crate) async fn follow_lease(&self, allowed: AddressUse) -> Result<(), NetError> {
         let list = self.published.borrow().clone();
         let had = self.wanted_addresses(&list).await;
@@ -236,7 +239,7 @@ impl Exposure {
         Ok(())
     }
 
-    /// Returns the addresses that have this use or a wider one.
+    /// Returns the addresses that are exposed for `purpose`, or for a use that admits more traffic.
     pub(crate) fn addresses(&self, purpose: Use) -> Vec<IpNetwork> {
         let list = self.published.borrow();
         list.iter()
@@ -254,7 +257,7 @@ impl Exposure {
             .collect()
     }
 
-    /// Returns the address at which the host's resolver is to ask WeaveDNS.
+    /// Returns the address at which the host's resolver should query WeaveDNS.
     pub(crate) fn dns_address(&self) -> Option<Ipv4Addr> {
         let list = self.published.borrow();
 
@@ -264,7 +267,7 @@ impl Exposure {
         })
     }
 
-    /// Marks exposed addresses as those for the host's resolver.
+    /// Marks exposed addresses as the ones at which the host's resolver queries WeaveDNS.
     pub(crate) async fn add_dns(&self, cidrs: &[IpNetwork]) -> Result<(), RequestError> {
         self.change(cidrs, |list, cidr| mark_for_dns(list, cidr), false)
             .await
@@ -324,8 +327,8 @@ impl Exposure {
         self.apply(&list).await
     }
 
-    /// Takes the named networks of each address from the node's table, which must be complete.
-    /// Returns whether they have changed.
+    /// Updates the named networks that each exposed address leads to. The node must have loaded all
+    /// networks. Returns whether anything has changed.
     async fn update_named(&self) -> bool {
         let mut list = self.list.lock().await;
         let networks = self.node.networks();
@@ -337,7 +340,7 @@ impl Exposure {
         before != *list
     }
 
-    /// Installs the rules and saves the list. A failure of one does not prevent the other.
+    /// Installs the rules and saves the list. The list is saved even if the installation fails.
     async fn apply_and_save(&self) -> Result<(), RequestError> {
         let list = self.list.lock().await;
         let applied = self.apply(&list).await;
@@ -354,11 +357,12 @@ impl Exposure {
     ) -> Result<bool, RequestError> {
         let masquerade = masquerade == Masquerade::On;
         let add = |list: &mut _, cidr| expose::add_use(list, cidr, purpose, masquerade);
-        // Other uses are asked for with each container or service, and cost nothing if they exist.
+        // Only `weave expose` reinstalls the rules when nothing has changed. The other uses are requested
+        // for every container or service, so they have to be cheap.
         self.change(cidrs, add, purpose == Use::Expose).await
     }
 
-    /// Removes one use from addresses, or all.
+    /// Removes one use from addresses, or all uses if `purpose` is `None`.
     pub(crate) async fn hide(
         &self,
         cidrs: &[IpNetwork],
@@ -378,8 +382,8 @@ impl Exposure {
 
     /// Restores exposed addresses and their routes that another program has removed.
     pub(crate) async fn repair_addresses(&self, repairs: &mut Repairs) {
-        // The lock may be held by a call that waits for the firewall, and updates the bridge
-        // itself.
+        // Skip this check if the list is locked. The holder may wait a long time for the firewall, and
+        // updates the bridge itself.
         let Ok(list) = self.list.try_lock() else {
             return;
         };
@@ -400,8 +404,8 @@ impl Exposure {
         };
 
         for cidr in self.wanted_addresses(&list).await {
-            // An interface has an IPv6 address only once, but an IPv4 address with several prefix
-            // lengths.
+            // An interface can have the same IPv4 address with several prefix lengths, but an IPv6
+            // address only once, so ignore the prefix length for IPv6.
             let is_present = present
                 .iter()
                 .any(|address| *address == cidr || (cidr.is_ipv6() && address.ip() == cidr.ip()));
@@ -424,7 +428,8 @@ impl Exposure {
         let name = &self.bridges.weave;
         let is_supported = self.support.lock().await.filter == Some(true);
         if is_supported && matches!(barrier::exists(&self.nl, name).await, Ok(false)) {
-            // A new bridge also lacks the chain of nftables that was bound to the old one.
+            // The bridge has probably been recreated, and so has also lost the nftables chain that was
+            // bound to it. Mark the rules as failed, so that they are installed again.
             self.has_failed
                 .fetch_or(!list.is_empty(), Ordering::Relaxed);
 
@@ -461,7 +466,8 @@ impl Exposure {
         let script = gateway::script(ns, &self.bridges, addresses, &local, &secondary).await?;
 
         let mut table = self.gateway.lock().await;
-        // Addresses are about to rely on the rules, and a flush may not have been noticed yet.
+        // Always rewrite the table. Addresses are about to rely on it, and another program may have
+        // flushed it unnoticed.
         table.invalidate();
         let written = table.set(ns, Some(script)).await;
 
@@ -474,7 +480,8 @@ impl Exposure {
 
         let installed = self.apply_marking(addresses).await;
         if addresses.is_empty() {
-            // Removing a table shows nothing about the kernel.
+            // Without addresses the table was only removed, which does not show whether the kernel
+            // supports marking. So record nothing.
             return installed;
         }
         tolerate_unsupported(&mut self.support.lock().await.marking, installed)
@@ -513,7 +520,8 @@ impl Exposure {
         let is_listed = self.rules.lock().await.is_some();
 
         if list.is_empty() && !is_listed {
-            // The host may lack nftables, which the start has logged and `doctor` reports.
+            // Ignore the error. The host may have no nftables, which was logged at startup and is
+            // reported by `doctor`.
             let _ = self.apply(&list).await;
         } else if self.has_failed() {
             let what =
@@ -527,8 +535,8 @@ impl Exposure {
         }
     }
 
-    /// Changes the entries of addresses in the list, on the disk and in the kernel. `always`: also
-    /// if the list stays as it is. Returns whether the list has changed.
+    /// Applies `edit` to each of the addresses, then saves and installs the resulting list. With
+    /// `always`, this is done even if the list is unchanged. Returns whether the list has changed.
     ///
     /// # Errors
     /// Fails if the kernel or the disk refuses the change, which is then undone.
@@ -544,7 +552,8 @@ impl Exposure {
             edit(&mut new, *cidr);
         }
 
-        // The table may not be complete yet, so only `update_named` removes networks.
+        // Only add named networks here, because the node may not have loaded all of them yet.
+        // `update_named` removes those that are gone.
         let networks = self.node.networks();
         for exposed in &mut new {
             exposed
@@ -558,7 +567,7 @@ impl Exposure {
 
         self.save(&new).await?;
         if let Err(error) = self.install(cidrs, &new, InstallStep::Apply).await {
-            // The first error is reported.
+            // Roll back. If that fails too, the caller still gets the original error.
             let _ = self.install(cidrs, &list, InstallStep::Undo).await;
             let _ = self.save(&list).await;
             return Err(RequestError::internal(error));
@@ -588,7 +597,8 @@ impl Exposure {
 
         let applied = self.apply(list).await;
         if step == InstallStep::Undo {
-            // The firewall may still fail, and then has the rules from before the change.
+            // The firewall may have failed again, so only restore the addresses that its current rules
+            // protect.
             let protected = self.wanted_addresses(list).await;
             wanted.retain(|cidr| protected.contains(cidr));
         } else {
@@ -633,8 +643,8 @@ fn mark_for_dns(list: &mut [ExposedAddress], cidr: IpNetwork) {
     }
 }
 
-/// Returns whether the bridge may have an address. Without its `rules`, the address would admit
-/// everybody.
+/// Returns whether it is safe for the bridge to have an address, given the installed firewall
+/// `rules`. A restricted address without its rules would accept traffic from everybody.
 fn may_exist(address: &ExposedAddress, rules: &str) -> bool {
     let is_open = address.uses.contains(&Use::Expose) && !address.leads_to_named_network();
     is_open || !gateway::listed_uses(rules, address.cidr).is_empty()

@@ -1,5 +1,5 @@
-//! Subnets of named networks outside the allocation range, which the rest of the host knows nothing
-//! about.
+//! Tracks the subnets of named networks that lie outside weave's allocation range. Nothing else on the
+//! host knows that they are in use, so they need routes that keep Docker from choosing them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::network::{MAX_NETWORKS, Networks};
 
-/// Time for which packets of a network may still arrive after its end.
+/// Time for which packets of a network may still arrive after this host has left it.
 const IN_FLIGHT: Duration = Duration::from_secs(5);
 
 /// External subnets, past and present.
@@ -21,7 +21,7 @@ pub(crate) struct ExternalSubnets {
     table: Arc<Networks>,
     /// Subnets that have a route of [`routes::reserve_subnet`].
     reserved: Vec<Cidr>,
-    /// Latest time at which each subnet was a network that this host had left, or never joined.
+    /// Time at which each subnet was last dropped from this host's networks.
     ended: BTreeMap<Cidr, Now>,
 }
 
@@ -40,8 +40,8 @@ impl ExternalSubnets {
         }
     }
 
-    /// Keeps Docker out of exactly the custom subnets that this host uses. `bridge` is an interface
-    /// index.
+    /// Adds a route for each user-chosen subnet that this host uses, so that Docker does not allocate it,
+    /// and removes the routes that are no longer needed. `bridge` is an interface index.
     pub(crate) async fn reserve(&mut self, nl: &Netlink, bridge: u32) -> Result<(), NetError> {
         let wanted: Vec<_> = self
             .table
@@ -66,9 +66,9 @@ impl ExternalSubnets {
         Ok(())
     }
 
-    /// Returns whether a packet that was refused at some time belonged to a network of other hosts,
-    /// and so was not forged. Such packets arrive just after this host has left, and as floods in a
-    /// partial mesh.
+    /// Returns whether an address that was refused at `refused_at` belongs to a network of other hosts,
+    /// and so was not forged. Such packets arrive just after this host has left the network, and as
+    /// floods in a partial mesh.
     pub(crate) fn explains(&self, address: IpAddr, refused_at: Now) -> bool {
         let unjoined = self.table.unjoined().map(|entry| entry.network.subnet);
         let former = self

@@ -49,7 +49,7 @@ impl HostFailures {
         latest.map(|(error, _)| error.clone()).into_iter()
     }
 
-    /// Returns whether a retry is due, which then counts as made.
+    /// Returns whether a retry is due. If so, it is no longer pending, and the caller must perform it.
     pub(super) fn take_retry(&mut self, now: Now) -> bool {
         self.retry_at.take_if(|at| *at <= now).is_some()
     }
@@ -63,6 +63,7 @@ mod tests {
     fn retries_have_increasing_delays() {
         let mut failures = HostFailures::default();
         let mut now = Duration::ZERO;
+
         for _ in 0..100 {
             failures.record(now, "no memory".to_owned());
             assert!(failures.current().eq(["no memory"]));
@@ -71,7 +72,9 @@ mod tests {
             now = next;
             failures.retry_at = None;
         }
+
         assert_eq!(failures.current().count(), 0);
+
         now += MAX_DELAY * 2;
         failures.record(now, "no memory".to_owned());
         assert_eq!(failures.next_retry(), Some(now + FIRST_DELAY));

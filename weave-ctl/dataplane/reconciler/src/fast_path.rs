@@ -33,7 +33,7 @@ use crate::Config;
 /// Back end of the fast path, or the reason why this host has none.
 pub(crate) type FastPath = Result<ActiveBackend, String>;
 
-/// The back end in use. It dereferences to what both have in common.
+/// The back end in use. It dereferences to the `Backend` trait, which both variants implement.
 pub(crate) enum ActiveBackend {
     Bpf(Box<Datapath>),
     Ovs(Box<OpenVswitch>),
@@ -212,8 +212,8 @@ impl FastPathStarter<'_> {
         Ok(backend)
     }
 
-    /// Removes the BPF state of an earlier run, which would otherwise keep redirecting frames.
-    /// Named networks stay apart.
+    /// Removes the BPF state of an earlier run, which would otherwise keep redirecting frames. The
+    /// programs that isolate named networks stay in place.
     async fn clear_bpf(&self) {
         let pins = &self.config.paths.bpf_dir;
         let has_networks = networks::are_pinned(pins);
@@ -237,7 +237,7 @@ impl FastPathStarter<'_> {
             if has_networks && bridge::is_port(&link.name) {
                 ports.push(link.index);
             } else {
-                // Filters, unlike pinned links, remain without their pins.
+                // Removing the pins detaches links, but clsact filters have to be removed explicitly.
                 attach::remove_filter(&link.name);
             }
         }
@@ -315,7 +315,8 @@ pub(super) async fn receive_vxlan(
 pub(super) fn port_fault(
     backend: Option<&ActiveBackend>,
     found: Option<&Link>,
-    (bridge, flags): (&Link, PortFlags),
+    bridge: &Link,
+    flags: PortFlags,
     links: &[Link],
 ) -> Option<&'static str> {
     match backend {

@@ -1,5 +1,8 @@
-//! Tasks that keep the firewall rules of this daemon. Only they, and the requests that change
-//! rules, wait for `nft`, `iptables` and `firewall-cmd`.
+//! Tasks that maintain this daemon's firewall rules.
+//!
+//! `follow` updates the rules when interfaces or addresses change, and `repair` restores them when
+//! another program has changed them. `nft`, `iptables` and `firewall-cmd` can hang, so only these
+//! tasks, and the requests that change rules, ever wait for them.
 
 mod gateway_rules;
 pub(crate) mod port_rules;
@@ -26,7 +29,8 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Minimum pause after a check, as a multiple of its duration: listing the rules of thousands of
 /// services is slow.
 const PAUSE_FACTOR: u32 = 20;
-/// Maximum pause after a check, which may have waited for a hanging program.
+/// Maximum pause after a check. Without it, a check that waited for a hanging program would cause a
+/// very long pause.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 /// Minimum delay after a repair, so that a conflict with another program does not cause a busy
 /// loop.
@@ -34,13 +38,13 @@ const REPAIR_DELAY: Duration = Duration::from_secs(5);
 /// Interval between checks without a notification.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// State of the host that the rules follow.
+/// The parts of the host's state from which the rules are generated.
 #[derive(Clone, Default)]
 struct FirewallInputs {
     links: Arc<[Link]>,
     /// Address ranges for which traffic from outside is not masqueraded.
     ranges: Vec<Cidr>,
-    /// Peers that the operator has given.
+    /// Peers that the operator has configured.
     peers: Vec<SocketAddr>,
 }
 
@@ -137,7 +141,7 @@ pub(crate) async fn repair(host: Arc<SharedHost>) {
     loop {
         let is_poll = subscription.is_some();
         if !is_poll {
-            // Subscribed before the check, so that no change is missed.
+            // Subscribe before checking, so that no change is missed.
             let subscribed = FirewallSubscription::subscribe(host.nl.ns()).await;
             match subscribed {
                 Ok(subscribed) => subscription = Some(subscribed),
@@ -179,8 +183,8 @@ pub(crate) async fn repair(host: Arc<SharedHost>) {
             retry_delay = (retry_delay * 2).min(MAX_PAUSE);
         }
 
-        // The pause counts from now, not from the next change. A flush leaves the host open, so
-        // after a quiet period it must be repaired without a long wait.
+        // Count the pause from now, not from the next change. A flush leaves the host unprotected, so
+        // one that follows a quiet period must be repaired at once.
         let checked = Instant::now();
         if wait_for_change(subscription.as_ref(), &host, retry_at).await {
             subscription = None;
@@ -189,8 +193,8 @@ pub(crate) async fn repair(host: Arc<SharedHost>) {
     }
 }
 
-/// Returns whether an installation has to be retried. [`follow`] does that for the rules of the
-/// mesh ports.
+/// Returns whether the last installation of any rules has failed and needs a retry. The rules for the
+/// mesh ports are not included, because [`follow`] retries those.
 async fn has_failed(host: &SharedHost) -> bool {
     host.exposure.has_failed() || host.firewall.traffic_rules.has_failed().await
 }

@@ -1,8 +1,9 @@
 //! Keeps each of [Docker's bridges for named networks](weave_host_net::named_bridge) working as a
 //! gateway.
 //!
-//! The kernel has all state: a bridge's group says that it is a gateway, and its address says of
-//! which network.
+//! All state is in the kernel: a bridge's device group marks it as a gateway, and its address
+//! identifies the network. `Gateways` attaches the BPF programs to each such bridge, links it to the
+//! weave bridge, and maintains the host's routes through it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +29,7 @@ use crate::overlays::Overlays;
 pub(crate) struct Gateways {
     /// Devices that have this daemon's programs, by interface index.
     filtered: BTreeSet<u32>,
-    /// Bridges that stand for a network, by interface index.
+    /// Bridges that are the gateway of a named network, by interface index.
     bridges: BTreeMap<u32, NetworkBridge>,
     /// Whether the host is known to have no routes of [`Self::route`].
     is_unrouted: bool,
@@ -38,12 +39,12 @@ pub(crate) struct Gateways {
 struct NetworkBridge {
     /// Subnets of both families.
     subnets: Vec<IpNetwork>,
-    /// Whether the host reaches the network's containers through it. That of an internal network
-    /// has no link.
+    /// Whether the bridge is linked to the weave bridge, so that the host can reach the network's
+    /// containers through it. The bridge of an internal network is not.
     has_link: bool,
 }
 
-/// What a reconciliation works with.
+/// The state that is needed to reconcile the gateways.
 pub(crate) struct GatewayContext<'a> {
     pub(crate) host: &'a SharedHost,
     pub(crate) overlays: &'a mut Overlays,
@@ -105,7 +106,7 @@ impl Gateways {
         for bridge in devices.iter().filter(|device| device.is_gateway()) {
             match self.connect(around, bridge, &weave_bridge, &devices).await {
                 Ok(entry) => entries.extend(entry),
-                // Docker may just have removed its network.
+                // Ignore the error if the bridge is gone, as Docker may just have removed its network.
                 Err(_) if nl.link_by_index(bridge.index).await?.is_none() => {}
                 Err(error) => result = Err(error),
             }
@@ -183,7 +184,7 @@ impl Gateways {
             .await
     }
 
-    /// Attaches programs to a device, unless it has those of this daemon.
+    /// Attaches this daemon's programs to a device, unless they are attached already.
     async fn filter(
         &mut self,
         around: &mut GatewayContext<'_>,

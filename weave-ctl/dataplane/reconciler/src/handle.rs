@@ -1,7 +1,7 @@
 //! Handle through which other tasks use the host.
 //!
 //! Most methods of `HostHandle` queue a command for the worker and wait for its answer. The handle
-//! also holds the state that all tasks of the host share.
+//! also contains the state that all tasks of the host share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -29,7 +29,8 @@ use crate::policy::KernelPolicy;
 use crate::worker::WorkerCommand;
 use crate::{Config, PendingInterface, RepairLog, TrafficRules};
 
-/// Time for which a report waits for each task of the host. It then leaves out that task's part.
+/// Time for which a report waits for each of the host's tasks. After that, the task's part is left
+/// out.
 const REPORT_LIMIT: Duration = Duration::from_secs(10);
 
 /// Handle of the host. Cheap to clone.
@@ -76,20 +77,21 @@ impl SharedHost {
     }
 }
 
-/// Token of a port that waits for its rules. While it exists, no repair brings the port up.
+/// Keeps a container's port down while its policy rules are being installed. As long as this value
+/// exists, no repair brings the port up.
 pub struct PortDownGuard(
     #[expect(dead_code, reason = "the worker has a weak reference")] pub(crate) Arc<()>,
 );
 
 impl HostHandle {
-    /// Returns the settings in effect, which lack the IPv6 range if the host cannot use it.
+    /// Returns the settings in effect. The IPv6 range is left out if the host cannot use it.
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.0.config
     }
 
-    /// Returns whether the host can show a substitute in place of a container's MAC address, even
-    /// without named networks.
+    /// Returns whether the host can translate a container's MAC address at its port, even if there are no
+    /// named networks.
     #[must_use]
     pub fn can_substitute_macs(&self) -> bool {
         self.0.has_port_programs
@@ -119,7 +121,7 @@ impl HostHandle {
         self.0.firewall.changes()
     }
 
-    /// Returns network policy as the kernel has it.
+    /// Returns the handle of the network policy that the kernel enforces.
     #[must_use]
     pub fn policy(&self) -> &KernelPolicy {
         &self.0.policy
@@ -187,8 +189,8 @@ impl HostHandle {
         Ok(hold)
     }
 
-    /// Makes Docker's bridge with this address the gateway of its named network, and closes it to
-    /// the interfaces that Docker puts there. Returns the bridge.
+    /// Makes Docker's bridge with this address the gateway of its named network, and blocks traffic from
+    /// the interfaces that Docker attaches to it. Returns the bridge.
     ///
     /// # Errors
     /// Fails if there is no such bridge, the kernel or the firewall refuses, or the daemon stops.
@@ -236,7 +238,8 @@ impl HostHandle {
         released.map_err(RequestError::internal)
     }
 
-    /// Returns the addresses of the bridge that have this use or a wider one.
+    /// Returns the bridge's addresses that are exposed for `purpose`, or for a use that admits more
+    /// traffic.
     #[must_use]
     pub fn addresses(&self, purpose: Use) -> Vec<IpNetwork> {
         self.0.exposure.addresses(purpose)
@@ -251,8 +254,9 @@ impl HostHandle {
     /// Gives the bridge addresses for a use (`weave expose`).
     ///
     /// # Errors
-    /// Fails if an address would cut this host off from a peer or have the rights of a container
-    /// that has ended, or if the kernel or the disk refuses the change, which is then undone.
+    /// Fails if an address would cut this host off from a peer, or would inherit the policy rights of a
+    /// container that has ended. Also fails if the kernel or the disk refuses the change, which is then
+    /// undone.
     pub async fn expose(
         &self,
         cidrs: &[IpNetwork],
@@ -278,7 +282,7 @@ impl HostHandle {
 
         if self.0.exposure.expose(cidrs, purpose, masquerade).await? {
             self.settle().await?;
-            // `status` and `doctor` report the warnings.
+            // Apply the policy to the new addresses. Any warnings are left to `status` and `doctor`.
             self.0.node.enforce_again().await?;
         }
 
@@ -325,7 +329,8 @@ impl HostHandle {
         if self.0.exposure.hide(cidrs, purpose).await? {
             self.settle().await?;
 
-            // The address is gone either way. A task tries again, and logs a failure.
+            // Ignore a failure, because the address is gone either way. `host_resolver::keep_updated`
+            // retries, and logs the error.
             let _ = host_resolver::update(&self.0).await;
         }
 

@@ -11,7 +11,7 @@ use weave_host_net::resolved;
 
 use crate::handle::SharedHost;
 
-/// Interval at which a new bridge is noticed, and a failed change is repeated.
+/// Interval at which the settings are checked, to notice a new bridge or retry a failed change.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Settings that this daemon has given systemd-resolved, which keeps them through its own restarts.

@@ -1,4 +1,7 @@
 //! Isolation of named networks: tells the BPF programs the subnets, and the networks of each port.
+//!
+//! `Isolation` keeps a copy of the node's networks and of this host's container ports, and writes both
+//! into the BPF maps. The programs then drop frames between different networks.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,7 +17,8 @@ use crate::handle::SharedHost;
 use crate::overlays::Overlays;
 use crate::worker::WorkerCommand;
 
-/// Tells the worker of each change of the node's networks, once their table is complete.
+/// Notifies the worker whenever the named networks change. Starts only once the node has loaded all
+/// networks.
 pub(crate) async fn follow(host: Arc<SharedHost>) {
     let mut changes = host.node.network_changes();
     changes.mark_changed();
@@ -27,16 +31,16 @@ pub(crate) async fn follow(host: Arc<SharedHost>) {
     }
 }
 
-/// Networks and ports as the programs have to know them.
+/// The networks and ports that the BPF maps should describe.
 #[derive(Default)]
 pub(crate) struct Isolation {
-    /// `None` until the node's table is complete. Until then the maps stay as an earlier daemon has
-    /// left them.
+    /// `None` until the node has loaded all networks. Until then the maps keep the previous daemon's
+    /// entries.
     networks: Option<Arc<Networks>>,
     /// Networks of an earlier daemon that still have ports here although the node doesn't know
     /// them, as after a loss of data.
     forgotten: Vec<NetworkEntry>,
-    /// Whether the maps have `networks`.
+    /// Whether the BPF maps are up to date with `networks`.
     is_written: bool,
     /// Interface index of the bridge.
     bridge: u32,
@@ -68,8 +72,8 @@ impl Isolation {
         self.write(&host.config, overlays)
     }
 
-    /// Adds the forgotten networks to the node's table. Each ends when the node knows its subnet,
-    /// or with its last port.
+    /// Returns the node's networks plus the forgotten ones. A forgotten network is dropped once the node
+    /// knows its subnet again, or when its last port is gone.
     fn with_forgotten(&mut self, known: Arc<Networks>) -> Arc<Networks> {
         self.forgotten.retain(|entry| {
             let range = entry.network.subnet.range();
@@ -110,7 +114,7 @@ impl Isolation {
     pub(crate) fn update(&mut self, overlays: &mut Overlays, port: &PortInfo) {
         self.ports.insert(port.ifindex, port.clone());
         if let Err(error) = self.write_port(overlays, port) {
-            // The admission and the next reconciliation report it.
+            // Only log at debug level. The port's admission, or the next reconciliation, reports the error.
             tracing::debug!(%error, "a port is not isolated");
         }
     }
@@ -126,8 +130,8 @@ impl Isolation {
         self.ports.remove(&ifindex);
     }
 
-    /// Makes sure that the maps have the node's current table and this port. The faults of other
-    /// ports do not count.
+    /// Makes sure that the BPF maps contain the node's current networks and this port. Errors that only
+    /// concern other ports are ignored.
     pub(crate) fn confirm(
         &mut self,
         host: &SharedHost,
@@ -227,6 +231,7 @@ mod tests {
     fn one_address_on_a_named_network_needs_isolation() {
         let on_both = port(&["10.32.0.1", "10.40.0.1"]);
         assert_eq!(Isolation::default().is_needed_for(&on_both), None);
+
         let shop = NetworkEntry {
             network: Network {
                 name: "shop".parse().unwrap(),
@@ -243,6 +248,7 @@ mod tests {
             networks: Some(Arc::new(Networks::new(None, None, vec![shop]))),
             ..Isolation::default()
         };
+
         assert_eq!(isolation.is_needed_for(&on_both), Some(true));
         assert_eq!(isolation.is_needed_for(&port(&["10.32.0.1"])), Some(false));
     }

@@ -1,7 +1,9 @@
-//! Keeps an ephemeral host from using addresses that may belong to others (control.md 1.22). The
-//! BPF programs stop all its frames at the end of the lease, with or without a daemon. The daemon
-//! also closes the ports of the containers, and takes the host's own addresses from the bridge. A
-//! restored host that is on hold is treated the same (control.md 8.8).
+//! Keeps an ephemeral host, whose membership is a lease, from using addresses that may have passed to
+//! other hosts (control.md 1.22).
+//!
+//! The BPF programs drop all its frames when the lease ends, even if no daemon runs. The daemon also
+//! closes the containers' ports, and removes the host's own addresses from the bridge. A host that was
+//! restored from a backup is treated the same way until its addresses are confirmed (control.md 8.8).
 
 use std::time::Duration;
 
@@ -16,7 +18,7 @@ use crate::overlays::Overlays;
 pub(crate) struct LeaseGuard {
     /// `None` until the node has reported them.
     allowed: Option<AddressUse>,
-    /// Whether the lease was given up, so that no later one counts.
+    /// Whether the lease was given up. Any later lease is then ignored.
     is_given_up: bool,
 }
 
@@ -27,7 +29,8 @@ pub(crate) fn inherited(overlays: &mut Overlays) -> Option<Duration> {
 }
 
 impl LeaseGuard {
-    /// Takes what the node allows. Returns whether that may open or close a port.
+    /// Stores the addresses that the node allows. Returns whether the change may require opening or
+    /// closing a port.
     pub(crate) fn set(&mut self, allowed: AddressUse) -> bool {
         use AddressUse::{Leased, Unlimited};
 

@@ -1,5 +1,9 @@
 //! The task that finds out to which multicast groups this host and its containers listen
 //! (docs/reference/traffic.md).
+//!
+//! It reads the groups from each container's network namespace whenever the container sends a
+//! membership report, and once a minute. The result lets the BPF programs and the other hosts deliver
+//! multicast only where it is wanted. A container whose groups cannot be tracked receives all groups.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -19,48 +23,51 @@ use weave_process::ticks;
 use crate::handle::SharedHost;
 use crate::ports;
 
-/// Number of groups above which a container gets all.
+/// A container that has joined more groups than this receives all multicast.
 const MAX_GROUPS: usize = 256;
-/// Number of times that a container is read within [`REREAD`]. It then gets all groups, so that its
-/// changes cause no gossip.
+/// Maximum number of times that a container's groups are read within [`REREAD`]. Beyond that it
+/// receives all multicast, so that its frequent changes cause no more gossip.
 const MAX_READINGS: u32 = 200;
-/// Interval at which all containers are read, for changes that cause no message.
+/// Interval at which the groups of all containers are read, to catch changes that send no membership
+/// report.
 const REREAD: Duration = Duration::from_secs(60);
-/// Delay after which a new container is read again, when its runtime has finished; also the delay
-/// after an error.
+/// Delay after which a new container's groups are read again, by when its runtime has finished setting
+/// it up. Also the delay after an error.
 const SOON: Duration = Duration::from_secs(5);
-/// Shortest and longest pause after a reading. Between them it is four times as long as the
-/// reading, which limits the work that a container can cause.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+/// Shortest pause after reading the groups. Within the two limits, the pause is four times as long as
+/// the reading took, which limits the work that a container can cause.
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+/// Longest pause after reading the groups.
+const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 /// Groups that the BPF programs let pass. Ports and neighbours that are not listed get all.
 #[derive(Clone, Default)]
 pub(crate) struct MulticastListeners {
-    /// By interface index.
+    /// Groups of each container port, by interface index.
     pub(crate) ports: BTreeMap<u32, Groups>,
-    /// By short ID.
+    /// Groups that each neighbour needs, by short ID.
     pub(crate) neighbours: BTreeMap<u32, Groups>,
 }
 
-/// Port of a container as it was read.
+/// A container's port, with the multicast groups that were last read from the container.
 struct MulticastPort {
     link: Link,
-    /// Source address of its messages; `None` if it may use any.
+    /// Source MAC address of the container's membership reports; `None` if it may use any address.
     mac: Option<Mac>,
-    /// Whether `groups` need not be read again.
+    /// Whether `groups` is up to date.
     is_current: bool,
-    /// Time at which it is read even without a message.
+    /// Time at which the groups are read again even without a membership report.
     due: Instant,
-    /// Number of readings since the last such time.
+    /// Number of times that the groups were read since `due` last expired.
     readings: u32,
-    /// `None` for all groups.
+    /// Groups that the container has joined; `None` if it receives all groups.
     groups: Option<Groups>,
 }
 
 impl MulticastPort {
     fn new(host: &SharedHost, link: Link) -> Self {
-        // A port that weave has not made, or that may send in the name of others, may also listen
-        // for them.
+        // A port that weave did not create, or that may use any source address, may also receive
+        // multicast on behalf of others. Without a MAC address it gets all groups.
         let mac = if is_port(&link.name) {
             ports::checked_mac(&host.config, &link)
         } else {
@@ -77,10 +84,10 @@ impl MulticastPort {
         }
     }
 
-    /// Returns the ID of the container's namespace, and the index of its interface there; `None` if
-    /// it gets all groups.
+    /// Returns the ID of the container's namespace, and the index of its interface there. Returns `None`
+    /// if the container's groups are not tracked, so that it receives all of them.
     fn followed_end(&self, host: &SharedHost) -> Option<(i32, u32)> {
-        // A sandbox cannot send the messages that would tell of a change.
+        // A sandbox's egress rules block membership reports, so its changes would go unnoticed.
         if self.mac.is_none()
             || self.readings >= MAX_READINGS
             || host.policy.may_be_sandbox(&self.link)
@@ -92,7 +99,8 @@ impl MulticastPort {
     }
 }
 
-/// Runs for ever.
+/// Tracks the multicast groups until aborted. After an error, the host receives all groups until the
+/// next attempt.
 pub(crate) async fn follow(host: Arc<SharedHost>) {
     loop {
         let Err(error) = follow_bridge(&host).await;
@@ -121,9 +129,10 @@ async fn follow_bridge(host: &SharedHost) -> Result<Infallible, NetError> {
             .values()
             .map(|port| port.due)
             .fold(ticks::next(REREAD), Instant::min);
-        sleep((4 * began.elapsed()).clamp(PAUSE.0, PAUSE.1)).await;
+        sleep((4 * began.elapsed()).clamp(MIN_PAUSE, MAX_PAUSE)).await;
 
-        // Messages of other hosts' containers pass the bridge too.
+        // Wait for a report from this host or one of its containers. Reports from the containers of
+        // other hosts pass the bridge too, and are ignored.
         loop {
             let senders = tokio::select! {
                 senders = reports.senders() => senders,
@@ -142,12 +151,13 @@ async fn follow_bridge(host: &SharedHost) -> Result<Infallible, NetError> {
             if has_sent(bridge.mac) || ports.values().any(|port| !port.is_current) {
                 break;
             }
-            sleep(PAUSE.0).await;
+            sleep(MIN_PAUSE).await;
         }
     }
 }
 
-/// Reads the ports that are new, due or not current, and tells the node and the worker.
+/// Reads the groups of the ports that are new or out of date, and passes the result to the node and
+/// the worker.
 async fn read(
     host: &SharedHost,
     bridge: u32,
@@ -155,7 +165,7 @@ async fn read(
     containers: &mut NamespaceFinder,
 ) -> Result<(), NetError> {
     let mut links = host.nl.ports(bridge).await?;
-    // The ports of the overlays are isolated.
+    // Skip the overlays' own ports, which are the ones with the bridge's "isolated" flag.
     links.retain(|link| link.running && !link.port.is_some_and(|port| port.isolated));
 
     let mut earlier = std::mem::take(ports);

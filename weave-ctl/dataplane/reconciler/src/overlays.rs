@@ -1,7 +1,7 @@
 //! Overlays of this host: the fast path (VXLAN in the kernel), sleeve (userspace), or both. An
 //! overlay is available if it can be started.
 //!
-//! `Overlays` holds each overlay, or the reason why it is missing. It passes tables and addresses
+//! `Overlays` owns each overlay, or the reason why it is missing. It passes tables and addresses
 //! on to them, and repairs their devices and programs when another process has changed them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +41,7 @@ use crate::{Config, Repairs};
 /// Maximum number of sleeve threads. More gain nothing, as each flow stays on one thread.
 const MAX_WORKERS: usize = 8;
 
-/// Threads between the TAP device and UDP, which the daemon's loop shares with the worker.
+/// Sleeve's engine, shared between the daemon's loop and the worker.
 #[derive(Clone)]
 pub(crate) struct SharedSleeve(Arc<RwLock<SleeveEngine>>);
 
@@ -60,8 +60,8 @@ pub(crate) struct Overlays {
     /// BPF programs or Open vSwitch.
     pub(crate) fastdp: FastPath,
     pub(crate) sleeve: Result<SharedSleeve, String>,
-    /// Programs that only keep networks apart, if the fast path has none; `None` until there is a
-    /// named network.
+    /// BPF programs that only isolate named networks, for a host whose fast path has no programs. `None`
+    /// until a named network needs them.
     standalone: Option<Result<Datapath, String>>,
     short_id: ShortId,
     /// Latest forwarding tables of the fast path.
@@ -255,8 +255,8 @@ impl Overlays {
             .map_or(Ok(()), |tables| self.set_tables(tables))
     }
 
-    /// Sets the MAC addresses of this host's containers, which no other peer may claim.
-    /// `by_address` also has those that are not protected.
+    /// Sets the MAC addresses of this host's containers. No other peer may claim those in `macs`.
+    /// `by_address` maps the IP addresses of all containers, including those not in `macs`.
     pub(crate) fn set_container_macs(
         &mut self,
         macs: BTreeSet<Mac>,
@@ -332,7 +332,7 @@ impl Overlays {
                 isolated: true,
                 flood: port == host.config.vxlan_port(),
             };
-            let Some(fault) = port_fault(Some(backend), found, (bridge, flags), links) else {
+            let Some(fault) = port_fault(Some(backend), found, bridge, flags, links) else {
                 continue;
             };
 
@@ -360,8 +360,9 @@ impl Overlays {
         was_broken
     }
 
-    /// Keeps GSO packets out of the VXLAN devices while ESP carries frames for a peer whose short
-    /// ID makes some kernels drop them; see [`ShortId::PREFERRED`]. Such peers run Weave Net.
+    /// Disables GSO on the VXLAN devices while any ESP tunnel leads to a peer with a low short ID, because
+    /// some kernels drop GSO packets for such IDs; see [`ShortId::PREFERRED`]. Only Weave Net peers have
+    /// them.
     pub(crate) async fn limit_gso(&self, nl: &Netlink, links: &[Link]) -> Result<(), NetError> {
         let (Some(backend), Some(tables)) = (self.backend(), &self.tables) else {
             return Ok(());
@@ -394,7 +395,8 @@ impl Overlays {
         let fault = port_fault(
             self.backend(),
             found,
-            (bridge, tap_flags(&self.fastdp)),
+            bridge,
+            tap_flags(&self.fastdp),
             links,
         );
 
@@ -417,9 +419,9 @@ impl Overlays {
         repairs.add("overlay", format!("{TAP} {fault}"), result.await);
     }
 
-    /// Pins the maps again, and attaches the programs that another program has detached. Those of
-    /// ports are many, so they are checked only if `are_ports_due`, or if anything else has needed
-    /// a repair.
+    /// Restores missing map pins, and reattaches the programs that another program has detached. There
+    /// are many container ports, so they are only checked if `are_ports_due`, or if something else has
+    /// needed a repair.
     pub(crate) async fn repair_programs(
         &mut self,
         nl: &Netlink,
@@ -452,7 +454,7 @@ impl Overlays {
                 attach::is_attached(hook, &name)
             };
 
-            // The container may have ended meanwhile.
+            // Only repair an interface that still exists, as its container may have ended meanwhile.
             if is_attached == Some(false) && nix::net::if_::if_nametoindex(name.as_str()).is_ok() {
                 let what = format!("{} was not attached to {name}", hook.program());
                 repairs.add("program", what, datapath.attach(hook, &name, index));
@@ -481,7 +483,7 @@ pub(super) fn one_line(error: &anyhow::Error) -> String {
     let mut distinct = Vec::new();
 
     while let Some(cause) = causes.next() {
-        // Some errors include the text of their cause.
+        // Skip an error whose text ends with that of its cause, so that nothing is printed twice.
         if !causes.peek().is_some_and(|next| cause.ends_with(next)) {
             distinct.push(cause);
         }
@@ -514,8 +516,8 @@ async fn start_sleeve(
         .map_or(1, usize::from)
         .min(MAX_WORKERS);
 
-    // Sleeve also works over TCP, so a user who occupies its port costs only speed. The report
-    // names the conflict.
+    // If another user occupies sleeve's UDP port, bind a free loopback port instead. Sleeve also works
+    // over TCP, so this only costs speed. The status report mentions the conflict.
     let (host, port) = match config.udp_port_user {
         Some(_) => (Some(std::net::Ipv4Addr::LOCALHOST.into()), 0),
         None => (config.options.host, config.options.port),
@@ -556,7 +558,7 @@ async fn add_tap_port(
             ovs_devices::prepare_port(nl, &tap).await?;
             return backend.set_sleeve(TAP, ifindex);
         }
-        // Configured before frames can arrive, so that each frame has its prefix.
+        // Attach the programs before the TAP joins the bridge, so that every frame gets its prefix.
         Ok(backend) => backend.set_sleeve(TAP, ifindex)?,
         Err(_) => weave_overlay::policy::guard_exit(&config.paths.bpf_dir, TAP)?,
     }
@@ -569,7 +571,8 @@ async fn add_tap_port(
 fn tap_flags(fastdp: &FastPath) -> PortFlags {
     PortFlags {
         isolated: true,
-        // With BPF, the program of the VXLAN device also serves sleeve.
+        // Only let the bridge flood to the TAP if there is no fast path. Otherwise the VXLAN device's
+        // program copies floods to sleeve.
         flood: fastdp.is_err(),
     }
 }

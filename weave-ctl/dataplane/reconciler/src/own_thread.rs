@@ -21,8 +21,8 @@ pub(crate) fn spawn<T: Send + 'static>(
     let task = Box::pin(task);
     let cancellable = async move {
         tokio::select! {
-            // The runtime may have shut down since the cancellation, and its timers would then
-            // panic.
+            // Check for cancellation first. The runtime may have shut down since then, and
+            // polling the task would make its timers panic.
             biased;
             () = sender.closed() => {}
             result = task => drop(sender.send(result)),

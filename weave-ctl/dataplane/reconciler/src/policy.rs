@@ -60,7 +60,7 @@ const CHECK_PAUSE_FACTOR: u32 = 300;
 /// Maximum interval at which maps and filters are checked.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Interval at which resolved addresses expire.
+/// Interval at which expired addresses from DNS answers are removed from the allowed ones.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Returns the origin of the rules that an earlier daemon has left in the kernel, if there are any.
@@ -78,24 +78,23 @@ pub fn inherited_rules(bpf_dir: &Path) -> Option<InheritedRules> {
 pub struct HostPolicyOptions {
     /// Directory whose documents this host publishes.
     pub dir: PathBuf,
-    /// Multicast needs no rule (control.md 6.7).
+    /// Whether multicast is allowed even without a rule for it (control.md 6.7).
     pub allow_multicast: bool,
-    /// Policies and the labels of pods come from the API server of Kubernetes.
+    /// Whether policies and pod labels come from the Kubernetes API server.
     pub kubernetes: bool,
 }
 
 /// Policy in force; `None` until the daemon knows it.
 pub type Enforced = watch::Sender<Option<Arc<World>>>;
 
-/// Network policy as the kernel has it.
+/// Handle of the task that enforces network policy in the kernel.
 pub struct KernelPolicy {
     state: Mutex<EnforcementState>,
     enforced: Enforced,
-    /// Queue of the task. The node has at most one snapshot in it.
-    commands: (
-        mpsc::UnboundedSender<PolicyOutput>,
-        Mutex<mpsc::UnboundedReceiver<PolicyOutput>>,
-    ),
+    /// Sending end of the task's queue. The node never has more than one snapshot in the queue.
+    commands: mpsc::UnboundedSender<PolicyOutput>,
+    /// Receiving end of the queue, which the task keeps locked while it runs.
+    command_receiver: Mutex<mpsc::UnboundedReceiver<PolicyOutput>>,
     /// Asks the task to load the programs.
     preload: Notify,
     /// Counters as of the latest report.
@@ -108,8 +107,8 @@ struct EnforcementState {
     max_flows: u32,
     bridge: String,
     allow_multicast: bool,
-    /// Whether the BPF programs judge packets after their translation, as in Kubernetes. Otherwise
-    /// nftables does that.
+    /// Whether the BPF programs also check packets after NAT, as they do in Kubernetes. Otherwise nftables
+    /// checks those packets.
     after_nat: bool,
     routed: RoutedRules,
     guards: ContainerGuards,
@@ -125,10 +124,21 @@ struct EnforcementState {
     world: Arc<World>,
     ports: BTreeMap<u32, FilteredPort>,
     tables: PolicyTables,
-    /// Flags in the kernel; `None` if the maps have to be written in any case.
+    /// Flags that were last written to the kernel. `None` forces the next update to rewrite the maps.
     flags: Option<u32>,
     recent: RecentDenials,
     next_check: Option<Instant>,
+}
+
+/// The state of the host that is needed to write one snapshot to the BPF maps.
+struct KernelUpdate<'a> {
+    bridge_mac: [u8; 6],
+    ports: &'a BTreeMap<u32, FilteredPort>,
+    exits: &'a [Exit],
+    /// Flags that were last written to the kernel; `None` if the maps must be rewritten.
+    flags: Option<u32>,
+    /// Whether the host routes for its containers. Always false in Kubernetes.
+    routes: bool,
 }
 
 /// Enforces the snapshots of the node, and keeps their rules in the kernel. Runs until aborted.
@@ -147,7 +157,7 @@ pub(crate) async fn run(host: Arc<SharedHost>, dns: Option<Dns>) {
     expiry.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
 
     let mut firewall = host.firewall.changes();
-    let mut commands = kernel.commands.1.lock().await;
+    let mut commands = kernel.command_receiver.lock().await;
     let mut is_enabled = false;
     let mut samples =
         tokio::time::interval_at(weave_process::ticks::origin().into(), SAMPLE_INTERVAL);
@@ -159,7 +169,8 @@ pub(crate) async fn run(host: Arc<SharedHost>, dns: Option<Dns>) {
                 match command {
                     PolicyOutput::Adopt(world) => kernel.state.lock().await.adopt(Arc::from(world)),
                     PolicyOutput::Unused => kernel.state.lock().await.publish(&kernel.enforced, Arc::default()),
-                    // The worker applies these; the filters get them with the next snapshot.
+                    // The worker applies new source addresses. The policy filters get them with the
+                    // next snapshot.
                     PolicyOutput::Sources(_) => {}
                     PolicyOutput::Enforce(snapshot) => {
                         let result = kernel.enforce(&host, snapshot).await;
@@ -169,7 +180,7 @@ pub(crate) async fn run(host: Arc<SharedHost>, dns: Option<Dns>) {
                 }
                 None
             }
-            // Queries wait for the first snapshot.
+            // Leave WeaveDNS's requests queued until the first snapshot has arrived.
             Some(opening) = openings.recv(), if kernel.enforced.borrow().is_some() => {
                 let opened = kernel.state.lock().await.open(&host.nl, &opening).await;
                 opening.finish(opened.map_err(|error| one_line(&error)));
@@ -218,7 +229,8 @@ impl KernelPolicy {
         Self {
             state: Mutex::new(state),
             enforced: Enforced::default(),
-            commands: (sender, Mutex::new(receiver)),
+            commands: sender,
+            command_receiver: Mutex::new(receiver),
             preload: Notify::new(),
             usage: watch::Sender::default(),
         }
@@ -239,7 +251,8 @@ impl KernelPolicy {
         self.preload.notify_one();
     }
 
-    /// Returns whether a port is a sandbox's, or may be.
+    /// Returns whether a port belongs to a sandbox, which is a container with the label `weave.egress`.
+    /// While the labels are unknown, any port that has had rules counts as one.
     pub(crate) fn may_be_sandbox(&self, link: &Link) -> bool {
         let enforced = self.enforced.borrow();
         let port = enforced
@@ -257,7 +270,7 @@ impl KernelPolicy {
     }
 
     pub(crate) fn send(&self, command: PolicyOutput) {
-        let _ = self.commands.0.send(command);
+        let _ = self.commands.send(command);
     }
 
     async fn enforce(&self, host: &SharedHost, snapshot: PolicySnapshot) -> EnforcementResult {
@@ -326,7 +339,7 @@ impl KernelPolicy {
     }
 }
 
-/// Returns the interfaces besides containers' ports by which a translated packet can leave.
+/// Returns the interfaces, other than container ports, through which a packet can leave after NAT.
 async fn exits(nl: &Netlink, bridge: &str) -> Result<Vec<Exit>, NetError> {
     let bridge = nl.link(bridge).await?;
 
@@ -359,8 +372,8 @@ impl EnforcementState {
         block_in_place(|| Enforcer::load(&self.bpf_dir, host_nat, self.max_flows))
     }
 
-    /// Loads the programs, if this host uses BPF. After a failure the first policy tries again, and
-    /// reports it.
+    /// Loads the programs in advance, if this host uses BPF. A failure is ignored, because the first
+    /// policy tries again and reports it.
     fn preload(&mut self) {
         if self.enforcer.is_none() && self.preloaded.is_none() && pins::dir(&self.bpf_dir).exists()
         {
@@ -368,7 +381,7 @@ impl EnforcementState {
         }
     }
 
-    /// Assumes that this snapshot is the one that an earlier daemon has enforced.
+    /// Takes over the state of the previous daemon, on the assumption that it enforced this snapshot.
     fn adopt(&mut self, world: Arc<World>) {
         self.restrict_queries(&world);
         self.guards = ContainerGuards::adopt(&world);
@@ -429,8 +442,8 @@ impl EnforcementState {
         was_changed
     }
 
-    /// Puts a snapshot in force, also for existing connections. Returns the ports that did not get
-    /// their filters.
+    /// Enforces a snapshot, including on existing connections. Returns the ports whose filters could not
+    /// be attached.
     async fn enforce(
         &mut self,
         nl: &Netlink,
@@ -451,7 +464,8 @@ impl EnforcementState {
             return Ok(BTreeMap::new());
         }
 
-        // Only a complete success lets the next change take the shortcut above.
+        // Clear the ports until this update has succeeded, so that the next change does not take the
+        // shortcut above after a failure.
         self.ports.clear();
 
         let bridge = nl.link(&self.bridge).await?;
@@ -465,8 +479,8 @@ impl EnforcementState {
             Vec::new()
         };
 
-        // These rules come first, as they vouch for packets by the address of a container. Their
-        // failure does not keep the others from being updated.
+        // Update the nftables rules first, because they let packets through based on a container's
+        // address. An error is only returned at the end, so that the BPF maps are still updated.
         let is_router = routes || self.after_nat;
         let routed = self
             .routed
@@ -479,45 +493,14 @@ impl EnforcementState {
             None => self.load()?,
         };
 
-        let written = async {
-            enforcer
-                .flows
-                .set_host_mac(bridge.mac.unwrap_or_default())?;
-
-            let tables = block_in_place(|| self.compiler.compile(world));
-            let untracked = connections::containers(nl, world, enforcer.untracked(&tables)).await;
-            let host = self.after_nat.then_some(nl.ns());
-            connections::track_existing(&untracked, host, &mut enforcer).await;
-
-            // Rules for domain names can change while the compiled tables stay equal, so compare
-            // them too. Without flags, the rules are written again.
-            let is_new = self.tables != tables || world.has_other_names_than(&self.world);
-            let flags = if is_new { None } else { flags };
-
-            self.restore_lookups(&enforcer, world);
-            self.recall_names(nl, &mut enforcer, world, &tables).await?;
-            let failed = block_in_place(|| {
-                self.write(&mut enforcer, world, (tables, flags), (ports, &exits))
-            })?;
-
-            // Further connections may have been accepted meanwhile.
-            connections::track_existing(&untracked, host, &mut enforcer).await;
-
-            let earlier = std::mem::replace(&mut self.world, Arc::clone(world));
-            if (is_new || routes) && world.may_forbid_more_than(&earlier) {
-                let containers =
-                    connections::containers(nl, world, self.restricted().collect()).await;
-                let host = (routes || self.after_nat).then_some(nl.ns());
-                connections::end_forbidden(&containers, host, &mut enforcer, [&earlier, world])
-                    .await;
-            }
-
-            if failed.is_empty() {
-                self.ports.clone_from(ports);
-            }
-            anyhow::Ok(failed)
+        let update = KernelUpdate {
+            bridge_mac: bridge.mac.unwrap_or_default(),
+            ports,
+            exits: &exits,
+            flags,
+            routes,
         };
-        let written = written.await;
+        let written = self.update_kernel(nl, &mut enforcer, world, update).await;
 
         self.enforcer = Some(enforcer);
         routed?;
@@ -525,8 +508,56 @@ impl EnforcementState {
         written
     }
 
-    /// Puts a snapshot in force in which only pods of other nodes have come or gone, by changing
-    /// their addresses alone. Returns false if that is not enough.
+    /// Compiles a snapshot and writes it to the BPF maps. Existing connections keep working if it allows
+    /// them, and are ended otherwise. Returns the ports whose filters could not be attached.
+    async fn update_kernel(
+        &mut self,
+        nl: &Netlink,
+        enforcer: &mut Enforcer,
+        world: &Arc<World>,
+        update: KernelUpdate<'_>,
+    ) -> anyhow::Result<BTreeMap<u32, String>> {
+        let KernelUpdate {
+            bridge_mac,
+            ports,
+            exits,
+            flags,
+            routes,
+        } = update;
+        enforcer.flows.set_host_mac(bridge_mac)?;
+
+        let tables = block_in_place(|| self.compiler.compile(world));
+        let untracked = connections::containers(nl, world, enforcer.untracked(&tables)).await;
+        let host = self.after_nat.then_some(nl.ns());
+        connections::track_existing(&untracked, host, enforcer).await;
+
+        // Rules for domain names can change while the compiled tables stay equal, so compare them too.
+        // Without flags, the rules are written again.
+        let is_new = self.tables != tables || world.has_other_names_than(&self.world);
+        let flags = if is_new { None } else { flags };
+
+        self.restore_lookups(enforcer, world);
+        self.recall_names(nl, enforcer, world, &tables).await?;
+        let failed = block_in_place(|| self.write(enforcer, world, tables, flags, ports, exits))?;
+
+        // Track again, because containers may have accepted more connections in the meantime.
+        connections::track_existing(&untracked, host, enforcer).await;
+
+        let earlier = std::mem::replace(&mut self.world, Arc::clone(world));
+        if (is_new || routes) && world.may_forbid_more_than(&earlier) {
+            let containers = connections::containers(nl, world, self.restricted().collect()).await;
+            let host = (routes || self.after_nat).then_some(nl.ns());
+            connections::end_forbidden(&containers, host, enforcer, [&earlier, world]).await;
+        }
+
+        if failed.is_empty() {
+            self.ports.clone_from(ports);
+        }
+        Ok(failed)
+    }
+
+    /// Shortcut for a snapshot in which only pods on other nodes have come or gone: updates just their
+    /// addresses in the maps. Returns false if the snapshot needs a full update.
     fn follow_addresses(&mut self, world: &Arc<World>) -> anyhow::Result<bool> {
         if self.flags.is_none() {
             return Ok(false);
@@ -538,7 +569,8 @@ impl EnforcementState {
             return Ok(false);
         };
 
-        // A pod with other labels may have connections to end.
+        // A pod whose labels have changed may have connections that must be ended, which only the full
+        // update does.
         let is_any_relabelled = changes.iter().any(|(block, new)| {
             let both = self.tables.addresses.get(block).zip(*new);
             both.is_some_and(|(old, new)| old.owner == new.owner && old.identity != new.identity)
@@ -561,21 +593,24 @@ impl EnforcementState {
         Ok(true)
     }
 
-    /// Writes compiled rules to the kernel, unless it has them with the flags `written`. Returns
-    /// the ports that did not get their filters.
+    /// Writes compiled rules to the kernel. The rules are skipped if `written` equals the flags that they
+    /// need, which means that the kernel has them already. Returns the ports whose filters could not be
+    /// attached.
     fn write(
         &mut self,
         enforcer: &mut Enforcer,
         world: &World,
-        (tables, written): (PolicyTables, Option<u32>),
-        (ports, exits): (&BTreeMap<u32, FilteredPort>, &[Exit]),
+        tables: PolicyTables,
+        written: Option<u32>,
+        ports: &BTreeMap<u32, FilteredPort>,
+        exits: &[Exit],
     ) -> anyhow::Result<BTreeMap<u32, String>> {
         let mut flags = 0;
         let mut failed = BTreeMap::new();
 
         if !world.has_rules() {
             let ports = ports.values().map(|port| &port.name);
-            enforcer.disable(ports.chain(exits.iter().map(|exit| &exit.2)))?;
+            enforcer.disable(ports.chain(exits.iter().map(|(_, _, name)| name)))?;
         } else {
             let flag = |is_set, flag| if is_set { flag } else { 0 };
             flags = Settings::ENABLED

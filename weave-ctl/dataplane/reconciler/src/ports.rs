@@ -2,7 +2,8 @@
 //!
 //! `Ports` follows the kernel's notifications and periodic scans. For each port it attaches the BPF
 //! programs, applies source validation and network isolation, and tells the node. It also repairs
-//! misconfigured ports, and keeps those down that lack a lease or the isolation they need.
+//! misconfigured ports, and keeps a port down if its address has no lease or its network cannot be
+//! isolated.
 
 mod verdict;
 
@@ -38,8 +39,8 @@ use crate::{Config, PortDownGuard, Repairs};
 
 /// Time that a port may take to come up while its container is being attached.
 const GRACE: Duration = Duration::from_secs(1);
-/// Interval at which a closed port that may be opened again is checked for the end of its
-/// admission.
+/// Interval at which a closed port is checked while only its admission, the wait for its policy rules,
+/// keeps it from being reopened.
 const REOPEN_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Receives the name of each port that has been deleted.
@@ -47,22 +48,22 @@ pub(crate) type OnDeleted = Box<dyn Fn(&str) + Send + Sync>;
 
 /// State of one port.
 struct PortState {
-    /// Setting of the bridge, which a port loses when it leaves.
+    /// The port's hairpin setting. It is remembered here, because a port loses it on leaving the bridge.
     hairpin: bool,
-    /// MAC address that the bridge has for good.
+    /// MAC address for which the bridge has a static entry at this port.
     pinned: Option<Mac>,
     /// Description of the port, if its container may send from further networks.
     with_sources: Option<PortInfo>,
-    /// Alive while the port waits for its rules, and so has to stay down.
+    /// Refers to the port's `PortHold`. While that exists, the port waits for its rules and must stay down.
     admission: Weak<()>,
     condition: PortCondition,
 }
 
-/// Result of the latest look at a port.
+/// Condition of a port at its last check.
 #[derive(Clone, Copy)]
 enum PortCondition {
     Normal,
-    /// Down or wrongly set, since this time.
+    /// Down or wrongly configured since this time.
     Misconfigured(Now),
     /// Set down by this daemon, or left without a bridge before its start.
     Closed,
@@ -72,18 +73,18 @@ enum PortCondition {
 pub(crate) struct Ports {
     by_index: BTreeMap<u32, PortState>,
     on_deleted: OnDeleted,
-    /// Parts of the containers' further networks that are not in use; `None` until the node has
-    /// reported them.
+    /// For containers that may send from extra networks, the parts of those networks that nobody else
+    /// uses. `None` until the node has reported them.
     free: Option<FreeSources>,
     /// Networks of the ports.
     pub(crate) isolation: Isolation,
     pub(crate) lease: LeaseGuard,
-    /// Time at which a misconfigured or closed port needs another look.
+    /// Time at which a misconfigured or closed port must be checked again.
     deadline: Option<Now>,
 }
 
-/// Returns the interval at which polling this many containers costs as much as polling any other
-/// number.
+/// Returns the interval at which to poll this many containers: one second for each, so that the cost
+/// of polling does not grow with their number.
 pub(crate) fn polling_interval(containers: usize) -> Duration {
     Duration::from_secs(containers as u64)
 }
@@ -196,8 +197,8 @@ impl PortState {
         }
     }
 
-    /// Puts the port into the bridge and sets it up. Returns the end of its grace time instead, if
-    /// it may still do so by itself.
+    /// Puts the port into the bridge and brings it up. If the runtime may still be setting the port up,
+    /// does nothing yet, and returns the end of the grace period.
     async fn open(
         &mut self,
         host: &SharedHost,
@@ -232,8 +233,8 @@ impl PortState {
         None
     }
 
-    /// Changes nothing in the kernel. Returns when to look again, because the end of an admission
-    /// causes no notification.
+    /// Leaves the port as it is. If it can be reopened once its admission ends, returns when to check it
+    /// again, because that causes no notification.
     fn leave(&mut self, now: Now, facts: PortFacts) -> Option<Now> {
         if !matches!(self.condition, PortCondition::Closed) {
             self.condition = PortCondition::Normal;
@@ -346,7 +347,7 @@ impl Ports {
         let attached = validated.and(added);
         SOURCE_CHECK.record_at(*ifindex, attached.as_ref().map(|_| ()));
         match attached {
-            // A short-lived container may be gone already.
+            // Only fail if the interface still exists, as a short-lived container may be gone already.
             Err(error) if nix::net::if_::if_nametoindex(name.as_str()) == Ok(*ifindex) => {
                 Err(error)
             }
@@ -354,9 +355,9 @@ impl Ports {
         }
     }
 
-    /// Keeps unicast for others from a container whose MAC address is known. The bridge would flood
-    /// it whenever it has forgotten the receiver, which it does while the fast path carries all
-    /// that the receiver sends.
+    /// Gives the bridge a static entry for a container's MAC address, and stops it from flooding unknown
+    /// unicast to that port. The bridge forgets addresses whose traffic takes the fast path, and would
+    /// otherwise flood frames for them to every container.
     async fn pin_mac(&mut self, host: &SharedHost, link: &Link) {
         let wanted = checked_mac(&host.config, link);
         let known = self.entry(link.index, &link.name);
@@ -368,7 +369,7 @@ impl Ports {
 
         match bridge::pin_mac(&host.nl, link, earlier, wanted).await {
             Ok(()) => known.pinned = wanted,
-            // The container has ended, or the next reconciliation tries again.
+            // Either the container has ended, or the next reconciliation tries again.
             Err(error) => {
                 tracing::debug!(%error, "a container's MAC address is not pinned to its port")
             }
@@ -481,12 +482,14 @@ impl Ports {
             link.bandwidth().is_set(),
         );
 
-        // This notification may be older than the admission of the port, and must not undo it.
+        // A notification for a port that is down and has no alias may predate the port's admission.
+        // Ignore it, so that it does not undo the admission.
         if link.up || link.alias.is_some() {
             let _logged = self.update(host, overlays, link).await;
         }
 
-        // The reconciliation also updates the source validation of sleeve and Open vSwitch.
+        // Without BPF, always ask for a reconciliation, because that is what updates the source
+        // validation of sleeve and Open vSwitch.
         !link.up || !overlays.is_bpf()
     }
 
@@ -534,7 +537,7 @@ impl Ports {
         if let Ok(datapath) = overlays.port_programs() {
             datapath.remove_stale_pins(|index| alive.contains(&index));
 
-            // This includes interfaces that an earlier daemon knew.
+            // Collect the deleted ports from the maps too, so that those of an earlier daemon are removed.
             let gone: BTreeSet<_> = datapath
                 .ports()
                 .keys()
@@ -566,7 +569,7 @@ impl Ports {
         .await;
     }
 
-    /// Sets the ports down whose addresses this ephemeral host may not use, and takes such
+    /// Brings down the ports whose addresses this ephemeral host may no longer use, and removes such
     /// addresses from the bridge.
     pub(crate) async fn close_forbidden(&mut self, host: &SharedHost) -> anyhow::Result<()> {
         for link in host.nl.links().await? {
@@ -584,8 +587,8 @@ impl Ports {
         Ok(())
     }
 
-    /// Takes over the ports that `weave reset` has left without a bridge. Connecting them then
-    /// counts as no repair.
+    /// Takes over the ports that `weave reset` has left without a bridge, so that connecting them is not
+    /// reported as a repair.
     pub(crate) fn inherit(&mut self, links: &[Link]) {
         for link in links
             .iter()

@@ -1,4 +1,7 @@
 //! Record of automatic repairs: counters for the report, rate limits, and log lines.
+//!
+//! Each periodic check collects what it has repaired, or failed to repair, in a `Repairs`, and hands
+//! that to the daemon's `RepairLog`.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -8,7 +11,8 @@ use std::time::{Duration, Instant};
 use weave_mesh::token_bucket::{RefillRate, TokenBucket};
 use weave_types::Now;
 
-/// Rate limit of repairs, for conflicts with a program that deletes something repeatedly.
+/// Rate limit for repairs, so that weave does not fight in a tight loop with a program that keeps
+/// deleting something.
 pub(super) const REPAIR_LIMIT: RefillRate = RefillRate {
     burst: 30,
     every: Duration::from_secs(3),
@@ -18,7 +22,8 @@ const LOG_LIMIT: RefillRate = RefillRate {
     burst: 10,
     every: Duration::from_secs(60),
 };
-/// Time after which a failed repair is no longer reported; it is retried sooner than that.
+/// Time after which a failed repair is no longer reported. Retries come sooner, so a lasting failure
+/// stays in the report.
 const FORGET_AFTER: Duration = Duration::from_secs(15);
 /// Maximum number of items in one log line.
 const MAX_ITEMS: usize = 5;
@@ -214,6 +219,7 @@ mod tests {
     fn the_rate_of_repairs_is_limited() {
         let mut repairs_log = RepairHistory::default();
         let mut done = 0;
+
         for tenth in 0..6000 {
             let now = Duration::from_millis(tenth * 100);
             if repairs_log.allows_repair(now) {
@@ -221,6 +227,7 @@ mod tests {
                 done += 1;
             }
         }
+
         assert!((200..=231).contains(&done), "{done} in ten minutes");
         let report = repairs_log.report(Duration::from_secs(600)).unwrap();
         assert_eq!(report.counts, BTreeMap::from([("bridge".to_owned(), done)]));
@@ -235,6 +242,7 @@ mod tests {
     fn a_failed_repair_is_reported_until_it_expires() {
         let mut repairs_log = RepairHistory::default();
         assert_eq!(repairs_log.report(Now::ZERO), None);
+
         repairs_log.record(Now::ZERO, &repairs(Err("no")));
         let report = repairs_log.report(Duration::from_secs(10)).unwrap();
         assert_eq!(report.problems, ["weave was gone: no"]);
@@ -245,6 +253,7 @@ mod tests {
     #[test]
     fn long_lists_are_shortened() {
         let mut repairs = Repairs::default();
+
         for n in 0..7 {
             repairs.add(
                 "container",
@@ -252,6 +261,7 @@ mod tests {
                 Ok::<_, String>(()),
             );
         }
+
         let text = repairs.text(|r| Some(r.fault.clone())).unwrap();
         assert!(text.ends_with("veth4 was down; and 2 more"), "{text}");
     }

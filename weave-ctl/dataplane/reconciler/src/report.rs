@@ -1,4 +1,7 @@
 //! The parts of the report that come from the overlays.
+//!
+//! The node's report describes the control plane. `complete` adds what only the data plane knows:
+//! traffic counters, learnt MAC addresses, next hops, and the state of the BPF programs and maps.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -119,7 +122,7 @@ fn underlays(overlays: &Overlays, routes: &Routes) -> BTreeMap<u32, Underlay> {
     underlays
 }
 
-/// Returns the latest source address that was refused to each container.
+/// Returns, for each container, the last source address for which a frame of it was dropped.
 pub(crate) fn refusals(
     node: &NodeReport,
     overlays: &Overlays,
@@ -137,8 +140,8 @@ pub(crate) fn refusals(
             let holder = address.and_then(|address| node.owners.get(&address));
             let is_own_mac = datapath.sources().get(&ifindex)?.mac == refused.mac;
 
-            // Such a frame is malformed or a router's; the counters show it, but no address is to
-            // blame.
+            // The frame was malformed or forwarded by a router. No address is at fault, so leave it to the
+            // drop counters.
             if is_own_mac && (address.is_none() || holder == Some(container)) {
                 return None;
             }
@@ -161,8 +164,8 @@ pub(crate) fn refusals(
         .collect()
 }
 
-/// Returns the latest address that each host has used without being allowed to, unless it has been
-/// allowed since.
+/// Returns, for each host, the last address that it used without permission. Addresses that have been
+/// allowed since are left out.
 pub(crate) fn unallowed(
     node: &NodeReport,
     overlays: &Overlays,

@@ -1,4 +1,7 @@
 //! Underlay routes to the neighbours.
+//!
+//! The fast path bypasses the kernel's routing, so it needs the interface, MTU and next-hop MAC address
+//! for each neighbour. `Routes` looks these up, and tells the node whenever they change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +15,7 @@ use weave_paths::{NewPath, PathInput, SessionId, StackBypass, UnderlayRoute};
 use crate::handle::SharedHost;
 use crate::overlays::Overlays;
 
-/// Neighbour whose route is followed.
+/// A neighbour whose underlay route is tracked.
 struct FollowedNeighbour {
     /// Source address; `None` if the route decides.
     local: Option<IpAddr>,
@@ -25,9 +28,13 @@ struct FollowedNeighbour {
     route: Option<(UnderlayRoute, IpAddr)>,
 }
 
-/// Routes of all sessions, and the rules and policies with which they were looked up.
+/// The underlay routes of all sessions.
 #[derive(Default)]
-pub(crate) struct Routes(BTreeMap<SessionId, FollowedNeighbour>, Option<Steering>);
+pub(crate) struct Routes {
+    neighbours: BTreeMap<SessionId, FollowedNeighbour>,
+    /// The routing rules and policies with which the routes were last looked up.
+    steering: Option<Steering>,
+}
 
 impl Routes {
     pub(crate) fn add(&mut self, session: SessionId, path: &NewPath) {
@@ -38,7 +45,7 @@ impl Routes {
             has_fast_path: path.has_fast_path,
             route: None,
         };
-        self.0.insert(session, followed);
+        self.neighbours.insert(session, followed);
     }
 
     pub(crate) fn remove(
@@ -46,22 +53,22 @@ impl Routes {
         session: SessionId,
         overlays: &mut Overlays,
     ) -> anyhow::Result<()> {
-        self.0.remove(&session);
+        self.neighbours.remove(&session);
         self.write_local_addresses(overlays)
     }
 
     pub(crate) fn set_remote(&mut self, session: SessionId, remote: IpAddr) {
-        self.0
+        self.neighbours
             .entry(session)
             .and_modify(|followed| followed.remote.set_ip(remote));
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.neighbours.is_empty()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &UnderlayRoute> {
-        self.0
+        self.neighbours
             .values()
             .filter_map(|followed| Some(&followed.route.as_ref()?.0))
     }
@@ -71,9 +78,9 @@ impl Routes {
         self.iter().any(|route| route.ifindex == ifindex)
     }
 
-    /// Looks up the route of one session (`Some`) or of all, and attaches the fast path to new
-    /// underlay interfaces. With `has_tunnels`, those interfaces may also have to refuse
-    /// unencrypted VXLAN.
+    /// Looks up the route of the session `only`, or of all sessions, and attaches the fast path to new
+    /// underlay interfaces. If `has_tunnels` is set, those interfaces also get the program that keeps
+    /// unencrypted VXLAN from leaving.
     pub(crate) async fn resolve(
         &mut self,
         host: &SharedHost,
@@ -82,10 +89,10 @@ impl Routes {
         only: Option<SessionId>,
     ) -> anyhow::Result<()> {
         if only.is_none() {
-            self.1 = None;
+            self.steering = None;
         }
-        let known = self.1.take();
-        let steering = self.1.insert(match known {
+        let known = self.steering.take();
+        let steering = self.steering.insert(match known {
             Some(known) => known,
             None => Steering::read(&host.nl).await,
         });
@@ -99,7 +106,7 @@ impl Routes {
         };
 
         let bound = only.map_or(Bound::Unbounded, Bound::Included);
-        for (session, followed) in self.0.range_mut((bound, bound)) {
+        for (session, followed) in self.neighbours.range_mut((bound, bound)) {
             let vxlan = overlays
                 .backend()
                 .and_then(|backend| backend.vxlans().get(&followed.remote.port()).copied());
@@ -136,10 +143,10 @@ impl Routes {
         self.write_local_addresses(overlays)
     }
 
-    /// Keeps unencrypted VXLAN from leaving by the interface of a session that has got a tunnel.
+    /// Keeps unencrypted VXLAN from leaving by the interface of a session that now has a tunnel.
     pub(crate) fn guard(&self, session: SessionId, overlays: &mut Overlays) -> anyhow::Result<()> {
         if let Some((route, _)) = self
-            .0
+            .neighbours
             .get(&session)
             .and_then(|followed| followed.route.as_ref())
             && let Some(datapath) = overlays.programs_mut()
@@ -149,10 +156,10 @@ impl Routes {
         Ok(())
     }
 
-    /// Makes the kernel forget its cached path MTU for a neighbour if a longer packet, of `arrived`
-    /// bytes, has got through.
+    /// Makes the kernel forget its cached path MTU for a neighbour if that is less than `arrived`, the
+    /// length of a packet that is known to have reached the neighbour.
     pub(crate) async fn correct_mtu(&self, nl: &Netlink, session: SessionId, arrived: u32) {
-        let Some(flow) = self.0.get(&session).map(FollowedNeighbour::flow) else {
+        let Some(flow) = self.neighbours.get(&session).map(FollowedNeighbour::flow) else {
             return;
         };
 
@@ -170,7 +177,7 @@ impl Routes {
     fn write_local_addresses(&self, overlays: &mut Overlays) -> anyhow::Result<()> {
         if let Some(datapath) = overlays.programs_mut() {
             let addresses: BTreeSet<_> = self
-                .0
+                .neighbours
                 .values()
                 .filter_map(FollowedNeighbour::source)
                 .collect();
@@ -187,7 +194,7 @@ impl Routes {
         ifindex: u32,
         mac: Option<Mac>,
     ) {
-        for (session, followed) in &mut self.0 {
+        for (session, followed) in &mut self.neighbours {
             if let Some((route, next_hop)) = &mut followed.route
                 && (*next_hop, route.ifindex) == (ip, ifindex)
                 && std::mem::replace(&mut route.dst_mac, mac) != mac
@@ -244,7 +251,8 @@ impl FollowedNeighbour {
         let neighbour = underlay::neighbour(nl, path.oif, next_hop)
             .await?
             .filter(|neighbour| neighbour.usable);
-        // The resolved address arrives as a notification.
+        // Ask the kernel to resolve the next hop's MAC address. The result arrives later, in
+        // `on_neighbour`.
         if neighbour.is_none()
             && let Err(error) = underlay::solicit(nl, path.oif, next_hop).await
         {

@@ -1,12 +1,16 @@
-//! Start of the host, in three steps between which the daemon opens its sockets: [`GuardedHost`],
-//! [`PreparedHost`], [`RunningHost`].
+//! Starts the host's side of weave in three steps, between which the daemon opens its sockets.
+//!
+//! [`GuardedHost`] installs the firewall rules that protect the mesh ports. [`PreparedHost`] has the
+//! bridge, the overlays and the exposed addresses. [`RunningHost`] owns the tasks that maintain them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::Context as _;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
+use weave_common::NextHop;
 use weave_container_net::range_change::RangeChange;
 use weave_firewall::mesh_ports;
 use weave_firewall::{expose, gateway};
@@ -37,8 +41,8 @@ use crate::{Config, HostHandle, PathDriver, RepairLog, TrafficRules, own_thread}
 
 const WORKER_PANICKED: &str = "the task for the host has panicked";
 
-/// Host whose firewall keeps containers and users away from the mesh ports, which may be opened
-/// now.
+/// A host whose firewall keeps containers and users away from the mesh ports, so that it is safe to
+/// open them.
 pub struct GuardedHost {
     config: Config,
     nl: Netlink,
@@ -75,9 +79,9 @@ impl GuardedHost {
         }
     }
 
-    /// Removes the firewall rules after a failed start, and after [`Self::prepare`] also devices
-    /// and BPF state, unless the host had a bridge before. State files stay, as they contain the
-    /// peer name.
+    /// Cleans up after a failed start, unless the host already had a bridge. Removes the firewall rules,
+    /// and if [`Self::prepare`] has run, also the devices and the BPF state. State files stay, because they
+    /// contain the peer name.
     pub async fn undo(&self, has_prepared: bool) {
         if self.bridge.is_some() {
             return;
@@ -109,7 +113,7 @@ impl GuardedHost {
     /// and those found on an existing bridge.
     ///
     /// # Errors
-    /// Fails if no overlay works, or if the back end that the settings name does not.
+    /// Fails if no overlay works, or if the back end chosen in the settings does not work.
     pub async fn prepare(
         &self,
         node: &NodeHandle,
@@ -120,20 +124,7 @@ impl GuardedHost {
         let nl = &self.nl;
         let mut config = self.config.clone();
 
-        let mut mtu = match config.mtu {
-            Some(bytes) => Mtu::fixed(bytes),
-            None => first_mtu(nl, &config).await?,
-        };
-        if let Some(link) = &self.bridge
-            && nl
-                .links()
-                .await?
-                .iter()
-                .any(|port| bridge::is_port(&port.name))
-        {
-            mtu.keep(link.mtu);
-        }
-
+        let mtu = self.choose_mtu(&config).await?;
         if config.ipv6.is_some()
             && let Some(problem) = obstacle_to_ipv6(nl, &mtu).await
         {
@@ -146,63 +137,22 @@ impl GuardedHost {
             .context("cannot keep the containers with network policy closed")?;
         let overlays = Overlays::start(&config, nl, node, short_id, mtu.bytes()).await?;
 
-        // The mark tells a launch that finds none of weave's files whether this host has a
-        // password.
-        let marked = async {
-            let bridge = nl.link(&config.options.weave_bridge).await?;
-            DeviceMark::Encrypted
-                .set(nl, &bridge, config.is_encrypted)
-                .await
-        };
-        if let Err(error) = marked.await {
-            tracing::warn!(%error, "the bridge's encryption mark was not updated");
-        }
+        mark_encryption(nl, &config).await;
 
         if self
             .bridge
             .as_ref()
             .is_some_and(|link| link.mtu != mtu.bytes())
         {
-            // The operator has asked for another MTU, or the MTU that the containers have is
-            // unusable.
+            // Either the operator has asked for another MTU, or the containers' current one is unusable,
+            // so update the attached containers too.
             set_guest_mtu(nl, &config.options.weave_bridge, mtu.bytes());
         }
 
         let esp = EspManager::adopt(nl, &config, &overlays).await;
-        let mut inherited = overlays
-            .backend()
-            .map(|backend| backend.inherited_next_hops())
-            .transpose()?
-            .unwrap_or_default();
-        if !inherited.is_empty() {
-            tracing::info!(
-                count = inherited.len(),
-                "Adopted the next hops of an earlier daemon"
-            );
-        }
-        inherited.retain(|_, hop| esp.may_keep(&config, hop));
+        let inherited = inherited_next_hops(&config, &overlays, &esp)?;
         self.port_rules.demand_encryption(esp.remotes()).await;
-
-        let paths = weave_paths::Config {
-            name: config.name,
-            port: config.options.port,
-            is_encrypted: config.is_encrypted,
-            trusted_subnets: config.options.trusted_subnets.clone(),
-            no_fastdp: overlays
-                .fastdp
-                .is_err()
-                .then_some(if config.options.no_fastdp {
-                    Fallback::Disabled
-                } else {
-                    Fallback::Unavailable
-                }),
-            has_sleeve: overlays.sleeve.is_ok(),
-            rekey_after: config.options.rekey_after.0,
-            has_aes: has_aes_instructions(),
-            is_open_vswitch: overlays.open_vswitch().is_some(),
-            mtu,
-            inherited,
-        };
+        let paths = paths_config(&config, &overlays, mtu, inherited);
 
         let subnets = gateway::subnets(&expose::complete(saved, config.ipv6));
         let traffic_rules = TrafficRules::install(nl, &config, subnets).await;
@@ -239,6 +189,28 @@ impl GuardedHost {
         })
     }
 
+    /// Returns the configured overlay MTU, or else derives one from the host's interfaces. If containers
+    /// are already attached, the bridge's current MTU is kept where possible.
+    async fn choose_mtu(&self, config: &Config) -> Result<Mtu, NetError> {
+        let mut mtu = match config.mtu {
+            Some(bytes) => Mtu::fixed(bytes),
+            None => first_mtu(&self.nl, config).await?,
+        };
+
+        if let Some(link) = &self.bridge
+            && self
+                .nl
+                .links()
+                .await?
+                .iter()
+                .any(|port| bridge::is_port(&port.name))
+        {
+            mtu.keep(link.mtu);
+        }
+
+        Ok(mtu)
+    }
+
     /// Returns the addresses that the bridge has to have, and moves the containers to the current
     /// IPv6 range.
     async fn find_exposed(
@@ -254,14 +226,79 @@ impl GuardedHost {
         let rules = gateway::rules(self.nl.ns()).await.unwrap_or_default();
         let exposed = expose::merge_exposed(saved, &on_bridge, old, &rules);
 
-        // Names are registered for the addresses that containers have, so those of the old range
-        // must be gone by then.
+        // Change the containers' addresses now, because names are later registered for whatever addresses
+        // they have, and those of the old range must be gone by then.
         let new = config.ipv6;
         let change = RangeChange { old, new };
         if let Err(error) = change.apply(&self.nl, &config.options.weave_bridge).await {
             tracing::warn!(%error, "cannot change the IPv6 addresses of all containers");
         }
         Ok(exposed)
+    }
+}
+
+/// Records on the bridge whether this host encrypts its traffic. A later launch that finds none of
+/// weave's files learns from this mark whether the host had a password.
+async fn mark_encryption(nl: &Netlink, config: &Config) {
+    let marked = async {
+        let bridge = nl.link(&config.options.weave_bridge).await?;
+        DeviceMark::Encrypted
+            .set(nl, &bridge, config.is_encrypted)
+            .await
+    };
+
+    if let Err(error) = marked.await {
+        tracing::warn!(%error, "the bridge's encryption mark was not updated");
+    }
+}
+
+/// Returns the previous daemon's next hops that can stay in use with this daemon's encryption options.
+fn inherited_next_hops(
+    config: &Config,
+    overlays: &Overlays,
+    esp: &EspManager,
+) -> anyhow::Result<BTreeMap<u32, NextHop>> {
+    let mut inherited = overlays
+        .backend()
+        .map(|backend| backend.inherited_next_hops())
+        .transpose()?
+        .unwrap_or_default();
+    if !inherited.is_empty() {
+        tracing::info!(
+            count = inherited.len(),
+            "Adopted the next hops of an earlier daemon"
+        );
+    }
+
+    inherited.retain(|_, hop| esp.may_keep(config, hop));
+    Ok(inherited)
+}
+
+/// Describes this host's overlays for the node's path selection.
+fn paths_config(
+    config: &Config,
+    overlays: &Overlays,
+    mtu: Mtu,
+    inherited: BTreeMap<u32, NextHop>,
+) -> weave_paths::Config {
+    let fallback = if config.options.no_fastdp {
+        Fallback::Disabled
+    } else {
+        Fallback::Unavailable
+    };
+
+    weave_paths::Config {
+        name: config.name,
+        port: config.options.port,
+        is_encrypted: config.is_encrypted,
+        trusted_subnets: config.options.trusted_subnets.clone(),
+        no_fastdp: overlays.fastdp.is_err().then_some(fallback),
+        has_sleeve: overlays.sleeve.is_ok(),
+        rekey_after: config.options.rekey_after.0,
+        has_aes: has_aes_instructions(),
+        is_open_vswitch: overlays.open_vswitch().is_some(),
+        mtu,
+        inherited,
     }
 }
 
@@ -297,7 +334,7 @@ async fn first_mtu(nl: &Netlink, config: &Config) -> Result<Mtu, NetError> {
         .clone()
         .map(|link| (link.mtu, link.name.as_str()))
         .min_by_key(|link| (!external.contains(link.1), *link));
-    // With both families, IPv4 is assumed.
+    // Assume IPv6 headers only if the underlay interfaces have no IPv4 address at all.
     let ipv6 = lowest.is_some() && underlays.flat_map(addresses_of).all(|ip| ip.is_ipv6());
     let sealed = config.is_encrypted;
     Ok(Mtu::auto(lowest, SleeveHeaders { ipv6, sealed }))
@@ -323,7 +360,7 @@ impl PreparedHost {
         &self.handle
     }
 
-    /// Returns the overlays of this host, for the node.
+    /// Returns the description of this host's overlays that the node's path selection needs.
     #[must_use]
     pub fn paths(&self) -> &weave_paths::Config {
         &self.paths
@@ -378,8 +415,8 @@ impl PreparedHost {
 }
 
 impl RunningHost {
-    /// Completes if the host can no longer be followed. Cancel-safe; [`Self::stop`] must not be
-    /// called afterwards.
+    /// Completes when the worker task has ended, after which the host's state is no longer maintained.
+    /// Cancel-safe. [`Self::stop`] must not be called afterwards.
     pub async fn failure(&mut self) -> anyhow::Error {
         match (&mut self.worker).await {
             Ok(Ok(())) => anyhow::anyhow!("the task for the host has ended"),

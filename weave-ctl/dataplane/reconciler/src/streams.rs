@@ -25,9 +25,9 @@ const BUFFER_LEN: usize = 128 << 10;
 /// Streams of all peers.
 #[derive(Default)]
 pub(crate) struct Streams {
-    /// Ticket with which the neighbour may open a stream, once.
+    /// For each neighbour, the one-time ticket with which it may open a stream to this host.
     pub(crate) tickets: BTreeMap<PeerName, u64>,
-    /// Dropping a task closes its stream.
+    /// The task that serves each peer's stream. Dropping it closes the stream.
     tasks: BTreeMap<PeerName, JoinSet<()>>,
 }
 
@@ -59,7 +59,7 @@ impl Streams {
                 stream.writer.write_u16(0).await?;
                 stream.reader.read_u16().await?;
 
-                // These packets were meant for an earlier stream.
+                // Discard the packets that were queued for an earlier stream.
                 state.stream.clear();
                 tell(PathInput::Stream {
                     peer,

@@ -25,17 +25,18 @@ use weave_types::name::PeerName;
 use super::repairs::Repairs;
 use table::{Selector, Tunnel, TunnelOwner, TunnelSession, TunnelTable};
 
-/// Criterion by which the kernel tells the packets of a tunnel from those of others.
+/// How the kernel distinguishes the packets of a tunnel from those of other tunnels.
 #[derive(Clone, Copy)]
 pub(crate) enum TunnelMode {
-    /// By a slot of its own, and by the label of this short ID at the xfrm device.
+    /// The tunnel has its own slot, a number that selects among the tunnels to one address. Decrypted
+    /// packets arrive at the xfrm device, labelled with this short ID.
     Device { short_id: u16 },
-    /// By the peer's address, in slot 0. Decrypted packets pass the host's stack to this VXLAN
-    /// port.
+    /// The tunnel is selected by the peer's address alone, and uses slot 0. Decrypted packets pass
+    /// through the host's stack to this VXLAN port.
     Address { inbound_port: u16 },
 }
 
-/// Tunnel that is to be opened.
+/// Parameters for opening a tunnel.
 pub(crate) struct NewTunnel {
     pub(crate) owner: TunnelOwner,
     pub(crate) peer: PeerName,
@@ -44,14 +45,14 @@ pub(crate) struct NewTunnel {
     pub(crate) local: IpAddr,
     /// Address of the peer, with the UDP port of outbound VXLAN.
     pub(crate) remote: SocketAddr,
-    /// See [`EspState::ports`].
+    /// Local and remote UDP port if the tunnel uses NAT-T; see [`EspState::ports`].
     pub(crate) ports: Option<[u16; 2]>,
     pub(crate) mode: TunnelMode,
 }
 
 /// Reason why a tunnel cannot be opened or activated.
 pub(crate) enum TunnelFailure {
-    /// Other keys may work.
+    /// Another IPsec state already has this SPI. Retrying with new keys may work.
     SpiTaken,
     Unusable(String),
 }
@@ -81,11 +82,12 @@ impl From<NetError> for TunnelFailure {
 /// Result of [`Tunnels::check`].
 #[derive(Default)]
 pub(crate) struct TunnelCheck {
-    /// Tunnels with a key that has protected enough packets.
+    /// Tunnels whose key has encrypted so many packets that it must be replaced.
     pub(crate) worn: Vec<TunnelOwner>,
     /// Tunnels whose states were deleted by another program.
     pub(crate) lost: Vec<TunnelOwner>,
-    /// Number of such states, also of closed tunnels: probes may have noticed the damage first.
+    /// Number of deleted states. This includes those of closed tunnels, because failed probes may have
+    /// closed a tunnel before this check noticed the damage.
     pub(crate) deleted_states: usize,
     pub(crate) repairs: Repairs,
 }
@@ -136,7 +138,8 @@ impl Tunnels {
         self.table.tunnels.iter().flat_map(|tunnel| &tunnel.states)
     }
 
-    /// Returns whether all lanes of a slot have their policy.
+    /// Returns whether the selected tunnel has an outbound policy for each of its lanes, so that all its
+    /// traffic is encrypted.
     pub(crate) fn protects(&self, selector: Selector) -> bool {
         self.table
             .tunnels
@@ -144,8 +147,8 @@ impl Tunnels {
             .any(|tunnel| tunnel.selector == selector && tunnel.spis.len() == usize::from(LANES))
     }
 
-    /// Prepares to decrypt. `announced` is the key for Weave Net; those of other tunnels follow
-    /// from the secret.
+    /// Installs the inbound states of a tunnel, so that this host can decrypt. `announced` contains the key
+    /// parameters for a Weave Net peer. For other peers, they are derived from the session secret.
     pub(crate) fn open(
         &mut self,
         now: Now,
@@ -196,8 +199,8 @@ impl Tunnels {
         Ok(written?)
     }
 
-    /// Begins to encrypt, and returns the slot; `None` if the tunnel is not open. `announced` is
-    /// the key of Weave Net.
+    /// Installs the outbound states of a tunnel, so that this host starts encrypting. Returns the slot, or
+    /// `None` if the tunnel is not open. `announced` contains the key parameters of a Weave Net peer.
     pub(crate) fn activate(
         &mut self,
         now: Now,
@@ -261,15 +264,16 @@ impl Tunnels {
         self.xfrm.clear()
     }
 
-    /// Restores policies, and deletes the closed tunnels that none of `hops` has needed within
-    /// `grace`. A key is worn after [`MAX_PACKETS_PER_KEY`].
+    /// Restores changed policies, and deletes the closed tunnels that none of `hops` has needed within
+    /// `grace`. Also reports the tunnels whose key has encrypted [`MAX_PACKETS_PER_KEY`] packets.
     pub(crate) fn check(
         &mut self,
         now: Now,
         hops: &BTreeSet<Selector>,
         grace: Duration,
     ) -> Result<TunnelCheck, NetError> {
-        // Entries that belong to a tunnel are taken out of these two; the rest is deleted.
+        // Start with everything in the kernel, and remove the entries that belong to a tunnel. Whatever
+        // is left at the end is deleted.
         let mut states: BTreeMap<_, _> = self.xfrm.states()?.into_iter().collect();
         let mut policies: BTreeMap<_, _> = self.xfrm.policies()?.into_iter().collect();
         self.table.expire(now, hops, grace);

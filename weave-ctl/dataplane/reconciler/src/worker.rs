@@ -1,5 +1,6 @@
-//! The task that owns the kernel's side of the data path. It waits for netlink and BPF, but for no
-//! other program.
+//! The task that owns the kernel's side of the data path. `Worker` carries out the `WorkerCommand`s
+//! of other tasks, reacts to the kernel's notifications, and periodically repairs whatever has
+//! drifted. It waits for netlink and BPF, but never for another program.
 //!
 //! The task has a thread of its own, because a system call can take seconds: the kernel verifies a
 //! BPF program at its first use, loads modules for the first IPsec state, and may reset a network
@@ -51,7 +52,7 @@ use crate::secondary::{PendingInterface, SecondaryPorts};
 use crate::tunnels::table::TunnelOwner;
 use crate::{PortDownGuard, Repairs};
 
-/// Maximum number of changes that are handled before the next command.
+/// Maximum number of kernel notifications that are handled in a row, before commands get a turn.
 const MAX_CHANGES: usize = 64;
 /// Interval at which the multicast filters are confirmed, and the BPF maps may be compared with
 /// their expected content.
@@ -59,22 +60,23 @@ const CHECK_MAPS: Duration = Duration::from_secs(1);
 /// Interval at which the BPF clock advances (MAC addresses age by it), and drops and ESP tunnels
 /// are checked.
 const CLOCK_STEP: Duration = Duration::from_secs(5);
-/// Interval between reconciliations if no notification arrives. The kernel does not report detached
-/// programs.
+/// Interval between reconciliations if no notification arrives. Polling is necessary because the
+/// kernel does not report that a BPF program has been detached.
 const RECONCILE: Duration = Duration::from_secs(5);
-/// Longest interval between checks of the programs at ports, which takes two requests for each.
+/// Longest interval between checks that each container port still has its BPF programs. A check
+/// costs two netlink requests per port.
 const MAX_PORT_CHECK: Duration = Duration::from_secs(30);
 /// Delay of a reconciliation after a notification, as changes usually come in groups.
 const RECONCILE_DELAY: Duration = Duration::from_millis(200);
 /// Interval at which old MAC addresses are deleted (wire.md 6.9).
 const SWEEP: Duration = Duration::from_secs(60);
-/// Delay of the first deletion, so that MAC addresses adopted from an earlier daemon have time to
-/// be seen again. It is one minute longer than their maximum age.
+/// Delay before old MAC addresses are first deleted, so that addresses adopted from an earlier
+/// daemon have time to be seen again. The delay is one minute longer than their maximum age.
 const FIRST_SWEEP: Duration = Duration::from_secs(660);
 /// Interval at which all underlay routes are looked up, even without a notification.
 const RESOLVE: Duration = Duration::from_secs(60);
 
-/// Device to which kube-proxy in IPVS mode gives the addresses of Services.
+/// Device to which kube-proxy in IPVS mode assigns the addresses of Kubernetes Services.
 const IPVS_DEVICE: &str = "kube-ipvs0";
 
 /// Work for the worker.
@@ -99,12 +101,12 @@ pub(crate) enum WorkerCommand {
     /// As [`Self::Networks`], and answers with Docker's bridge once that works as the gateway with
     /// this address.
     OpenGateway(Cidr, oneshot::Sender<anyhow::Result<Link>>),
-    /// Applies the latest addresses that each host may use. As a command, it precedes the tables
-    /// and ports that need them.
+    /// Applies the latest list of addresses that each host may use. Sending this through the command
+    /// queue ensures that it takes effect before any later tables and ports that depend on it.
     Allowed,
     AddressUse(AddressUse),
     GiveUpLease(oneshot::Sender<anyhow::Result<()>>),
-    /// Answers whether this host can keep named networks apart, or else why not.
+    /// Answers whether this host can isolate named networks from each other, and if not, why.
     CheckIsolation(oneshot::Sender<Result<(), String>>),
     Settle(oneshot::Sender<()>),
     Report(Arc<NodeReport>, oneshot::Sender<Report>),
@@ -134,7 +136,7 @@ fn take_due(deadline: &mut Now, now: Now, interval: Duration) -> bool {
     true
 }
 
-/// State of the worker: the parts, and when each is due.
+/// State of the worker task: the components of the data path, and the deadlines of periodic work.
 pub(crate) struct Worker {
     host: Arc<SharedHost>,
     overlays: Overlays,
@@ -148,19 +150,19 @@ pub(crate) struct Worker {
     dns: Option<weave_dns_server::server::DnsServerHandle>,
     /// Addresses of this host, as last seen.
     addresses: BTreeSet<IpAddr>,
-    /// Those among them that belong to [`IPVS_DEVICE`].
+    /// The subset of `addresses` that is assigned to `IPVS_DEVICE`.
     virtual_servers: Vec<IpAddr>,
     failures: HostFailures,
     drops: DropHistory,
     due: Deadlines,
     started: Instant,
-    /// Value of the clock of the BPF programs at the start, in seconds.
+    /// Value of the BPF programs' clock when the worker was created, in seconds.
     clock_base: u32,
 }
 
 impl Worker {
-    /// Creates the worker. `started` is the origin of the node's clock, so that both wake up
-    /// together.
+    /// Creates the worker. `started` is the origin of the node's clock. Sharing it aligns the timers of
+    /// worker and node, so that both wake up together.
     pub(crate) fn new(
         host: Arc<SharedHost>,
         (overlays, esp, mtu): (Overlays, EspManager, u32),
@@ -196,7 +198,7 @@ impl Worker {
         self.started.elapsed()
     }
 
-    /// Adopts the state of the host and tells the node of it.
+    /// Adopts the host's existing network state, and reports it to the node.
     pub(crate) async fn start(&mut self) {
         if let Some(until) = crate::lease::inherited(&mut self.overlays) {
             self.host.node.tell(NodeInput::Lease(until)).await;
@@ -219,8 +221,8 @@ impl Worker {
             tokio::select! {
                 command = commands.recv() => {
                     self.host.backlog.fetch_sub(1, Ordering::Relaxed);
-                    // A command may depend on a change of an interface that its sender has just
-                    // made.
+                    // The sender may just have changed an interface that its command refers to, so
+                    // process the kernel's pending notifications first.
                     if !matches!(command, Some(WorkerCommand::Kernel(_) | WorkerCommand::Tables(_) | WorkerCommand::Allowed)) {
                         self.on_waiting_changes(&mut watcher).await?;
                     }
@@ -276,30 +278,8 @@ impl Worker {
                 self.ports
                     .set_free_sources(&host.config, &mut self.overlays, free);
             }
-            WorkerCommand::Policy(output) => {
-                // The filters find the maps of the fast path by their pins.
-                let is_first =
-                    matches!(&output, PolicyOutput::Enforce(snapshot) if snapshot.is_first);
-                let programs = if is_first {
-                    self.overlays.programs()
-                } else {
-                    None
-                };
-                let pinned = programs.map(Datapath::restore_pins);
-                host.policy.send(output);
-                pinned.transpose()?;
-            }
-            WorkerCommand::Admit(port, answer) => {
-                let admitted = self.ports.admit(host, &mut self.overlays, &port).await;
-                let routed = if docker_veth::is_adopted(&port.name) {
-                    self.gateways.route(host).await
-                } else {
-                    Ok(())
-                };
-
-                drop(answer.send(admitted));
-                return routed;
-            }
+            WorkerCommand::Policy(output) => return self.forward_policy(output),
+            WorkerCommand::Admit(port, answer) => return self.admit_port(&port, answer).await,
             WorkerCommand::AdoptSecondary(port, pending, answer) => drop(
                 answer.send(
                     self.secondary
@@ -310,16 +290,7 @@ impl Worker {
             WorkerCommand::ReleaseSecondary(port, answer) => {
                 drop(answer.send(self.secondary.release(host, &port).await))
             }
-            WorkerCommand::Networks => {
-                let refreshed = self.ports.isolation.refresh(host, &mut self.overlays);
-                if refreshed.is_err() {
-                    // The reconciliation closes the ports that cannot be isolated.
-                    self.due.reconcile = now;
-                }
-                self.external.set(now, host.node.networks());
-                let connected = self.reconcile_gateways().await;
-                return refreshed.and(connected).and(self.reserve_subnets().await);
-            }
+            WorkerCommand::Networks => return self.apply_networks(now).await,
             WorkerCommand::OpenGateway(gateway, answer) => {
                 drop(answer.send(self.open_gateway(gateway).await))
             }
@@ -335,13 +306,7 @@ impl Worker {
                 return self.overlays.set_allowed(allowed);
             }
             WorkerCommand::AddressUse(allowed) => {
-                // Ports are closed first: a new lease must not let an address pass that the host
-                // has lost.
-                if self.ports.lease.set(allowed) {
-                    self.due.reconcile = now;
-                    self.ports.close_forbidden(host).await?;
-                }
-                return self.ports.lease.write(&mut self.overlays);
+                return self.apply_address_use(allowed, now).await;
             }
             WorkerCommand::GiveUpLease(answer) => {
                 self.ports.lease.give_up();
@@ -365,6 +330,66 @@ impl Worker {
         }
 
         Ok(())
+    }
+
+    /// Passes an output of the node on to the policy task.
+    fn forward_policy(&mut self, output: PolicyOutput) -> anyhow::Result<()> {
+        // The policy filters find the maps of the fast path by their pins, so restore the pins before
+        // the first policy is enforced.
+        let is_first = matches!(&output, PolicyOutput::Enforce(snapshot) if snapshot.is_first);
+        let programs = if is_first {
+            self.overlays.programs()
+        } else {
+            None
+        };
+        let pinned = programs.map(Datapath::restore_pins);
+
+        self.host.policy.send(output);
+        pinned.transpose()?;
+        Ok(())
+    }
+
+    /// Admits a container's port, and updates the gateways' routes if the port was adopted from one
+    /// of Docker's bridges. `answer` receives the result of the admission only.
+    async fn admit_port(
+        &mut self,
+        port: &Link,
+        answer: oneshot::Sender<Result<PortHold, DatapathError>>,
+    ) -> anyhow::Result<()> {
+        let host = &self.host;
+        let admitted = self.ports.admit(host, &mut self.overlays, port).await;
+        let routed = if docker_veth::is_adopted(&port.name) {
+            self.gateways.route(host).await
+        } else {
+            Ok(())
+        };
+
+        drop(answer.send(admitted));
+        routed
+    }
+
+    /// Updates isolation, gateways and reserved subnets to match the node's table of networks.
+    async fn apply_networks(&mut self, now: Now) -> anyhow::Result<()> {
+        let refreshed = self.ports.isolation.refresh(&self.host, &mut self.overlays);
+        if refreshed.is_err() {
+            // Reconcile at once, which closes the ports that cannot be isolated.
+            self.due.reconcile = now;
+        }
+
+        self.external.set(now, self.host.node.networks());
+        let connected = self.reconcile_gateways().await;
+        refreshed.and(connected).and(self.reserve_subnets().await)
+    }
+
+    /// Applies a change of the addresses that this host's containers may use.
+    async fn apply_address_use(&mut self, allowed: AddressUse, now: Now) -> anyhow::Result<()> {
+        // Close ports before writing the new lease. Otherwise a container could use the new lease to
+        // send from an address that this host no longer owns.
+        if self.ports.lease.set(allowed) {
+            self.due.reconcile = now;
+            self.ports.close_forbidden(&self.host).await?;
+        }
+        self.ports.lease.write(&mut self.overlays)
     }
 
     /// Adds the state of the data path to the node's report.
@@ -514,7 +539,8 @@ impl Worker {
                     || is_part_of_gateway
                     || self.devices.is_ours(host, overlays, index, &name);
 
-                // The container's address may pass to another host at once.
+                // The container's address may be reassigned to another host immediately, so update the
+                // gateways' routes now instead of at the next reconciliation.
                 if docker_veth::is_adopted(&name) {
                     self.route_gateways().await;
                 }
@@ -529,7 +555,7 @@ impl Worker {
                 let is_underlay = overlays
                     .programs()
                     .is_some_and(|datapath| datapath.underlays().contains_key(&index));
-                // The interface may have regained its carrier.
+                // The interface may have regained its carrier, which could make more peers reachable.
                 may_reach_more =
                     is_underlay || (overlays.fastdp.is_ok() && self.routes.uses(index));
                 if may_reach_more || self.routes.uses(index) {
@@ -572,8 +598,8 @@ impl Worker {
         }
         let all = match underlay::addresses(nl).await {
             Ok(all) => all,
-            // The next change triggers another check, and TCP detects the loss of an address by
-            // itself.
+            // Skipping this update is harmless: the next change triggers another check, and TCP
+            // detects the loss of an address by itself.
             Err(error) => return tracing::warn!(%error, "cannot list the addresses of this host"),
         };
 
@@ -585,7 +611,7 @@ impl Worker {
             .iter()
             .filter(|(index, ip)| !internal.contains(index) && !ip.is_loopback());
 
-        // `--host ::` stands for all addresses, including IPv4.
+        // `--host ::` means all addresses, including IPv4.
         let sources: Vec<IpAddr> = match config
             .options
             .host
@@ -724,8 +750,8 @@ impl Worker {
         Ok(self.esp.check(&self.host, self.now(), &hops, grace).await?)
     }
 
-    /// Logs a failure, after which everything is written again. No failure of the host ends the
-    /// daemon.
+    /// Logs a failure and schedules a retry that rewrites the whole kernel state. A failed operation
+    /// on the host never stops the daemon.
     fn record_failure(&mut self, result: anyhow::Result<()>) {
         if let Err(error) = result {
             let error = format!("{error:#}");
@@ -768,7 +794,8 @@ impl Worker {
         self.host.exposure.repair_addresses(&mut repairs).await;
         self.host.repairs.record(&repairs);
 
-        // Another DNS server can take port 53 without a notification.
+        // Another DNS server can take port 53 without any notification, so refresh the policy's DNS
+        // exemptions at each reconciliation.
         if self.dns.is_some() && self.host.policy.may_have_rules() {
             self.tell_exemptions().await;
         }
@@ -784,27 +811,27 @@ impl Worker {
             .networks()
             .context("the networks are unknown")?;
 
-        let mut around = GatewayContext {
+        let mut context = GatewayContext {
             host: &self.host,
             overlays: &mut self.overlays,
             networks: &networks,
         };
-        self.gateways.open(&mut around, gateway).await
+        self.gateways.open(&mut context, gateway).await
     }
 
-    /// Leaves the gateways as an earlier daemon has made them until the node's table of networks is
-    /// complete.
+    /// Reconciles the gateways of the named networks. Until the node's table of networks is complete,
+    /// this does nothing, so the gateways that an earlier daemon created stay in place.
     async fn reconcile_gateways(&mut self) -> anyhow::Result<()> {
         let Some(networks) = self.ports.isolation.networks() else {
             return Ok(());
         };
 
-        let mut around = GatewayContext {
+        let mut context = GatewayContext {
             host: &self.host,
             overlays: &mut self.overlays,
             networks: &networks,
         };
-        self.gateways.reconcile(&mut around).await
+        self.gateways.reconcile(&mut context).await
     }
 
     async fn route_gateways(&mut self) {
@@ -830,7 +857,8 @@ impl Worker {
         let bridge = self.devices.repair_bridge(host, now, repairs).await?;
         let chosen = self.devices.choose_pairs(host, overlays, &bridge).await;
 
-        // Only the ports of containers are many, and they have no XDP programs.
+        // Refresh the cached state of all links except containers' ports. Those are numerous, and have no
+        // XDP programs to check.
         host.nl
             .invalidate_links(|link| !link.is_pair() || link.master.is_none())
             .await;

@@ -1,5 +1,7 @@
-//! Identifies the user behind a connection. The kernel knows the owner of each socket of this host,
-//! also for TCP.
+//! Identifies the user behind a connection by asking the kernel, which knows the owner of every
+//! socket on this host, including TCP sockets.
+//!
+//! The result is a `Caller`, which determines the connection's access rights and quota.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -41,8 +43,8 @@ impl Caller {
         }
     }
 
-    /// Identifies the other end of a TCP connection. A server on this host counts as remote until
-    /// it has accepted the connection.
+    /// Identifies the other end of a TCP connection. If the other end is a server on this host, it is
+    /// reported as `Remote` until it has accepted the connection, as its socket has no owner before.
     pub fn over_tcp(stream: &TcpStream, remote: SocketAddr) -> Self {
         let Ok(local) = stream.local_addr() else {
             return Self::Remote(remote.ip().to_canonical());
@@ -71,7 +73,7 @@ impl Caller {
 fn owner(from: SocketAddr, to: SocketAddr) -> Option<u32> {
     let found = query_kernel(from, to);
     // The daemon's own end of the connection certainly exists. If the kernel does not find that
-    // either, it lacks `tcp_diag`, so fall back to /proc.
+    // either, it has no `tcp_diag` module, so fall back to /proc.
     if found.is_none() && query_kernel(to, from).is_none() {
         return find_in_proc(from, to);
     }
@@ -79,7 +81,8 @@ fn owner(from: SocketAddr, to: SocketAddr) -> Option<u32> {
 }
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
-/// State of a listening socket, which the kernel returns if there is no connection from the port.
+/// TCP state of a listening socket. If no connection matches a query, the kernel returns the socket
+/// that listens on the port instead, and such a response must be ignored.
 const TCP_LISTEN: u8 = 10;
 
 /// Queries the kernel with a `struct inet_diag_req_v2`; the response is a `struct inet_diag_msg`.
@@ -101,7 +104,7 @@ fn request(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     };
 
     let mut request = vec![family as u8, libc::IPPROTO_TCP as u8, 0, 0];
-    // Any state.
+    // Match sockets in any TCP state.
     request.extend(u32::MAX.to_ne_bytes());
     request.extend(from.port().to_be_bytes());
     request.extend(to.port().to_be_bytes());
@@ -113,7 +116,7 @@ fn request(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
         address.resize(16, 0);
         request.extend(address);
     }
-    // Any interface, no cookie.
+    // Match any interface, and do not filter by socket cookie.
     request.extend([0; 4]);
     request.extend([0xff; 8]);
 
@@ -136,7 +139,7 @@ fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
-/// Finds the owner in the tables in /proc, which takes longer the more connections there are.
+/// Finds a socket's owner in the TCP tables in /proc. This is slow on hosts with many connections.
 fn find_in_proc(from: SocketAddr, to: SocketAddr) -> Option<u32> {
     let mut tables = ["/proc/self/net/tcp", "/proc/self/net/tcp6"].into_iter();
     tables.find_map(|table| in_table(&fs::read_to_string(table).ok()?, from, to))
@@ -202,19 +205,22 @@ mod tests {
             let Ok(listener) = TcpListener::bind(format!("{listen}:0")).await else {
                 continue;
             };
+
             let port = listener.local_addr().unwrap().port();
             let client = TcpStream::connect(format!("{connect}:{port}"))
                 .await
                 .unwrap();
             let (stream, remote) = listener.accept().await.unwrap();
             let local = stream.local_addr().unwrap();
+
             assert_eq!(
                 (owner(remote, local), find_in_proc(remote, local)),
                 (Some(me), Some(me)),
                 "{listen}"
             );
             assert_eq!(Caller::over_tcp(&stream, remote), Caller::Root);
-            // A closed socket would be attributed to root.
+
+            // The kernel reports root as the owner of a closed socket, which must not be believed.
             drop(client);
             assert_eq!(
                 (owner(remote, local), find_in_proc(remote, local)),
@@ -225,6 +231,7 @@ mod tests {
                 Caller::over_tcp(&stream, remote),
                 Caller::Remote(remote.ip().to_canonical())
             );
+
             // A listening socket on that port is not the remote end.
             let other = SocketAddr::new("127.0.0.9".parse().unwrap(), port);
             assert_eq!(
@@ -238,11 +245,13 @@ mod tests {
     fn damaged_responses_are_ignored() {
         assert_eq!(parse_response(&[], 1), None);
         assert_eq!(parse_response(&[0; 88], 0), None);
+
         let mut response = vec![0; 88];
         response[4] = 20;
         response[21] = 7;
         response[80] = 5;
         response[84] = 1;
+
         assert_eq!(
             (
                 parse_response(&response, 7),

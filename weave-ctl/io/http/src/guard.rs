@@ -1,5 +1,8 @@
 //! Access control of the HTTP API: refuses containers, web pages, and connections from other hosts
 //! to loopback addresses (control.md 3.1).
+//!
+//! `HttpGuard` decides from a connection's address and incoming interface whether to refuse it. The
+//! functions below it build the routers that reject or restrict requests.
 
 use std::mem::offset_of;
 use std::net::{IpAddr, SocketAddr};
@@ -43,8 +46,8 @@ impl HttpGuard {
             return true;
         }
 
-        // Another host may have an address of the container range on a network that this host is
-        // connected to. Packets to that address reach the host, not a container.
+        // An address in the container range can also belong to a real host on a directly connected
+        // network. So it only indicates a container if it is outside the incoming interface's subnets.
         let is_in_range = self.ranges.iter().any(|range| range.contains(from));
         is_in_range && !ingress.is_some_and(|name| on_link(from, name))
     }
@@ -61,15 +64,15 @@ impl HttpGuard {
             .ok()
             .map(|ours| ours.ip().to_canonical());
 
-        // Equal addresses at both ends mean that the host connects to itself; the kernel accepts
-        // such packets from nowhere else. The incoming interface would mislead here: the kernel
-        // reports the one with that address, not `lo`.
+        // If both ends have the same address, the host is connecting to itself: the kernel accepts
+        // such packets from nowhere else. Decide this before looking at the incoming interface, because
+        // the kernel would report the interface that has the address rather than `lo`.
         if ours == Some(remote.ip().to_canonical()) {
             return false;
         }
 
         // With `route_localnet`, the kernel accepts connections to loopback addresses from other
-        // hosts.
+        // hosts, so check that the source is one of this host's addresses.
         if ours.is_some_and(|ours| ours.is_loopback()) {
             return !is_own(remote.ip().to_canonical());
         }
@@ -77,13 +80,13 @@ impl HttpGuard {
         let ingress =
             incoming_interface(stream, remote).and_then(|index| if_indextoname(index).ok());
         let ingress = ingress.as_ref().and_then(|name| name.to_str().ok());
-        // The interface may have gone, together with its container.
+        // If the interface is unknown, refuse: it may have been deleted along with its container.
         ingress.is_none_or(|ingress| self.is_container(remote.ip().to_canonical(), Some(ingress)))
     }
 }
 
-/// Docker names the bridges of user-defined networks `br-` and the first 12 digits of the network
-/// ID.
+/// Returns whether this is the bridge of a user-defined Docker network. Docker names those `br-`
+/// followed by the first 12 digits of the network ID.
 fn is_docker_network_bridge(name: &str) -> bool {
     name.strip_prefix("br-")
         .is_some_and(|id| id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit()))
@@ -200,7 +203,7 @@ pub(crate) fn read_only(router: Router) -> Router {
             return reply::refusal(request.uri(), ErrorCode::Forbidden, &operator_advice());
         }
 
-        // A template can take any amount of time and memory.
+        // Rendering a template can take unbounded time and memory, so readers only get JSON.
         if request.uri().path() == "/report" && !reply::wants_json(request.headers()) {
             let text = "only root may send a template: use 'weave report -f', or 'Accept: application/json'";
             return reply::refusal(request.uri(), ErrorCode::Forbidden, text);
@@ -210,14 +213,14 @@ pub(crate) fn read_only(router: Router) -> Router {
     }))
 }
 
-/// Refuses requests of web pages: those with headers that only browsers send, and, on the loopback
-/// interface, those for a domain name, which a malicious page may have pointed there (DNS
-/// rebinding).
+/// Refuses requests that a web page makes through the user's browser. They are recognised by
+/// headers that only browsers send. A loopback listener also refuses requests addressed to a domain
+/// name, because a malicious page may have pointed its own domain at loopback (DNS rebinding).
 pub(crate) fn refuse_web_pages(router: Router, listens_at: Option<SocketAddr>) -> Router {
     let loopback = listens_at.is_some_and(|address| address.ip().is_loopback());
     router.layer(from_fn(move |request: Request, next: Next| async move {
         let headers = request.headers();
-        // Requests for images have no `Origin` header.
+        // Browsers send no `Origin` header when they load images, so check `Sec-Fetch-Site` too.
         let cross_site = headers
             .get("sec-fetch-site")
             .is_some_and(|site| site != "none");
@@ -263,6 +266,7 @@ mod tests {
                 "fd77::/64".parse().unwrap(),
             ],
         };
+
         for (from, ingress, container) in [
             ("127.0.0.1", Some("lo"), false),
             ("10.32.0.1", Some("lo"), false),
@@ -315,6 +319,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let client = TcpStream::connect(address).await.unwrap();
         let (stream, remote) = listener.accept().await.unwrap();
+
         let index = incoming_interface(&stream, remote).unwrap();
         assert_eq!(if_indextoname(index).unwrap().to_str().unwrap(), "lo");
         drop(client);
@@ -325,6 +330,7 @@ mod tests {
         assert_eq!(parse_interface(&[]), None);
         assert_eq!(parse_interface(&[0; 64]), None);
         assert_eq!(parse_interface(&[0xff; 64]), None);
+
         let mut message = vec![0_u8; 40];
         message[0] = 28;
         message[12] = libc::IP_PKTINFO as u8;

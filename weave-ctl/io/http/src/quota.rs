@@ -1,5 +1,5 @@
-//! Quotas for connections per caller. A caller at its limit loses its oldest idle connection, so
-//! that idle connections lock nobody out. Other callers never use up root's quota.
+//! Per-caller limits on HTTP connections. When a caller reaches its limit, its oldest idle
+//! connection is closed, so idle connections can't lock anyone out. Root has a separate quota.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use super::caller::Caller;
 const MAX_PER_CALLER: usize = 32;
 /// Maximum number of connections of all callers except root.
 const MAX_OTHERS: usize = 256;
-/// Maximum number of connections of root, unless all of them are busy.
+/// Maximum number of connections of root. Root may exceed it if none of its connections is idle.
 const MAX_ROOT: usize = 512;
 
 /// Open connection.
@@ -146,6 +146,7 @@ mod tests {
             assert!(listener.connect(Caller::User(n % 100), false));
             assert!(listener.connect(Caller::Root, false));
         }
+
         assert!(listener.connect(Caller::User(1000), false));
         assert_eq!(
             (
@@ -165,11 +166,14 @@ mod tests {
             listener.connect(Caller::User(1), true);
         }
         assert_eq!(listener.tasks.len(), MAX_PER_CALLER);
+
         for user in 0..1000 {
             listener.connect(Caller::User(user), true);
         }
         assert_eq!(listener.tasks.len(), MAX_OTHERS);
+
         assert!((0..2 * MAX_ROOT).all(|_| listener.connect(Caller::Root, true)));
+
         for task in &listener.tasks {
             task.abort();
         }

@@ -1,4 +1,5 @@
-//! Responses with the headers and line ends of control.md 3.1.
+//! Helpers that build HTTP responses with the headers and trailing newlines that clients expect
+//! (control.md 3.1).
 
 use axum::http::header::{ACCEPT, CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
@@ -26,7 +27,7 @@ pub fn json(text: String) -> Response {
     body(StatusCode::OK, JSON, text)
 }
 
-/// Creates a response with a text, or with status 404 if there is none.
+/// Creates a response with the value as text, or with status 404 if `value` is `None`.
 pub fn optional(value: Option<impl ToString>) -> Response {
     value.map_or_else(not_found, |value| text(value.to_string()))
 }

@@ -39,13 +39,13 @@ const GRACE: Duration = Duration::from_secs(2);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum number of connections that wait to be accepted.
 const BACKLOG: u32 = 1024;
-/// Maximum number of connections beyond the quota that are kept open to tell them so. Further ones
-/// are closed.
+/// Maximum number of over-quota connections that are kept open to receive an error response. Any
+/// further ones are closed without a response.
 const MAX_OVER_QUOTA: usize = 16;
-/// Time limit for such a connection.
+/// Time for which an over-quota connection is kept open to receive its error response.
 const OVER_QUOTA_TIME: Duration = Duration::from_secs(1);
 
-/// Failure to create a listening socket. Fatal (cli.md 6).
+/// Failure to create a listening socket. The daemon exits on this error (cli.md 6).
 #[derive(Debug, thiserror::Error)]
 #[error("Unable to create http listener socket: listen {address}: {source}")]
 pub struct BindError {
@@ -74,7 +74,7 @@ enum ListeningSocket {
         listener: TcpListener,
         _claim: SocketClaim,
     },
-    /// Unix socket, with its file if this process has to remove the file.
+    /// Unix socket. The path is set if this process is responsible for removing the socket's file.
     Unix(UnixListener, Option<PathBuf>),
 }
 
@@ -109,8 +109,8 @@ impl Listener {
         }))
     }
 
-    /// Takes over a Unix socket that another process has created and whose file that process
-    /// removes.
+    /// Takes over a Unix socket that another process has created. That process remains responsible for
+    /// removing the socket's file.
     ///
     /// # Errors
     /// Fails if the socket cannot be made non-blocking.
@@ -166,7 +166,7 @@ impl Listener {
                     access,
                 }
             }
-            // The mode of the file restricts who can connect.
+            // The file's permissions already restrict who can connect, so every caller is an operator.
             ListeningSocket::Unix(listener, _) => {
                 let (stream, _) = listener.accept().await?;
                 let caller = Caller::over_unix(&stream);
@@ -188,7 +188,7 @@ impl Listener {
     }
 }
 
-/// Connection with what the kernel knows of its other end.
+/// Accepted connection, together with the caller's identity as reported by the kernel.
 struct AcceptedHttpConnection {
     stream: Box<dyn Stream>,
     caller: Caller,
@@ -197,7 +197,7 @@ struct AcceptedHttpConnection {
     access: Option<Access>,
 }
 
-/// Listens on the first address of `host:port`, IPv4 if it has one.
+/// Resolves `host:port` and listens on the first address, preferring IPv4.
 async fn bind_tcp(address: &str) -> io::Result<ListeningSocket> {
     let resolved = tokio::net::lookup_host(address)
         .await?

@@ -1,5 +1,7 @@
 //! Queue between the daemon's loop, which owns the [`Node`](weave_node::Node), and all other tasks.
-//! They can tell the node of events and send it requests, and have no other access to it.
+//!
+//! Tasks use a `NodeHandle` to send events and requests to the node, and have no other access to
+//! it. The loop receives them from the `NodeInbox`, through which it also returns the answers.
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
@@ -23,15 +25,15 @@ const CAPACITY: usize = 1024;
 /// Maximum number of times that a request is repeated after the disk has failed.
 const MAX_RETRIES: usize = 3;
 
-/// Maximum number of waiting messages of other peers.
+/// Maximum number of unicast messages from other peers that are queued for the reader.
 const MAX_UNICASTS: usize = 1024;
-/// Once this many messages are waiting, new ones of more than 16 KiB are dropped.
+/// Once this many unicast messages are queued, new messages larger than 16 KiB are dropped.
 const MAX_LARGE_UNICASTS: usize = 64;
 
 type Unicast = (PeerName, Vec<u8>);
 type Answer = oneshot::Sender<Result<Reply, RequestError>>;
 
-/// Value of a [`Reply`].
+/// A type that can be extracted from the node's `Reply` to a request.
 trait ReplyValue: TryFrom<Reply, Error = RequestError> {}
 impl<T: TryFrom<Reply, Error = RequestError>> ReplyValue for T {}
 
@@ -54,7 +56,7 @@ pub struct NodeInbox {
     networks: watch::Sender<Arc<Networks>>,
 }
 
-/// Answers of the DNS server, and the signal of their changes.
+/// The DNS zone, together with a channel that notifies subscribers when the zone changes.
 #[derive(Clone, Default)]
 struct WatchedZone {
     answers: SharedZone,
@@ -90,17 +92,17 @@ pub fn channel() -> (NodeHandle, NodeInbox) {
 impl NodeInbox {
     /// Waits for the next input; `None` if all handles are gone. Cancel-safe.
     pub async fn next(&mut self) -> Option<NodeInput> {
-        let message = self.queue.recv().await?;
-        Some(self.register(message))
+        let (input, answer) = self.queue.recv().await?;
+        Some(self.register(input, answer))
     }
 
     /// Returns the next input if there is one.
     pub fn try_next(&mut self) -> Option<NodeInput> {
-        let message = self.queue.try_recv().ok()?;
-        Some(self.register(message))
+        let (input, answer) = self.queue.try_recv().ok()?;
+        Some(self.register(input, answer))
     }
 
-    fn register(&mut self, (input, answer): (NodeInput, Option<Answer>)) -> NodeInput {
+    fn register(&mut self, input: NodeInput, answer: Option<Answer>) -> NodeInput {
         match (&input, answer) {
             (NodeInput::Request(id, _), Some(answer)) => drop(self.waiting.insert(*id, answer)),
             (NodeInput::Cancel(id), _) => drop(self.waiting.remove(id)),
@@ -122,7 +124,7 @@ impl NodeInbox {
         self.networks.send_replace(networks);
     }
 
-    /// Passes on the message of another peer, unless too many wait.
+    /// Queues a unicast message from another peer, or drops it if too many are queued already.
     pub fn deliver(&self, from: PeerName, message: Vec<u8>) {
         let is_small = message.len() <= 16 << 10;
         if is_small || MAX_UNICASTS - self.unicasts.capacity() < MAX_LARGE_UNICASTS {
@@ -130,7 +132,7 @@ impl NodeInbox {
         }
     }
 
-    /// Passes an answer to its client, which may have gone.
+    /// Sends the result of a request to its client, if the client is still waiting.
     pub fn answer(&mut self, id: RequestId, result: Result<Reply, RequestError>) {
         if let Some(answer) = self.waiting.remove(&id) {
             let _ = answer.send(result);
@@ -138,7 +140,7 @@ impl NodeInbox {
     }
 }
 
-/// Cancels a request unless it is disarmed.
+/// Cancels the `pending` request when dropped. Set `pending` to `None` once the reply has arrived.
 struct CancelOnDrop<'a> {
     node: &'a NodeHandle,
     pending: Option<RequestId>,
@@ -158,7 +160,7 @@ impl Drop for CancelOnDrop<'_> {
 }
 
 impl NodeHandle {
-    /// Returns the answers of the DNS server.
+    /// Returns the zone from which the DNS server answers queries.
     #[must_use]
     pub fn zone(&self) -> &SharedZone {
         &self.zone.answers
@@ -194,7 +196,7 @@ impl NodeHandle {
         let _ = self.queue.send((input, None)).await;
     }
 
-    /// Queues an input unless the queue is full; for events that are repeated anyway.
+    /// Queues an input, or drops it if the queue is full. Use this for events that will be repeated.
     pub fn offer(&self, input: NodeInput) {
         let _ = self.queue.try_send((input, None));
     }
@@ -221,9 +223,9 @@ impl NodeHandle {
         reply.unwrap_or(Err(RequestError::Stopping))?.try_into()
     }
 
-    /// Same as [`Self::ask`], for a request that may meet a failing disk. The node then refuses all
-    /// pending requests, even those that need no disk. So the request is repeated after another
-    /// attempt to save.
+    /// Like `ask`, but retries if the node could not save its state. A failed save makes the node
+    /// refuse all pending requests, even those that need no disk. Before each retry, the node is asked
+    /// to attempt the save again.
     ///
     /// # Errors
     /// Same as [`Self::ask`].

@@ -1,5 +1,5 @@
 //! Peer addresses as users write them, `host[:port]` (wire.md 5.1), and their resolution. Commas
-//! separate several addresses of one peer, as a token has them.
+//! separate several addresses of one peer, as in a join token.
 //!
 //! `ParsedPeers` separates IP addresses from host names without any DNS query. `resolve` and
 //! `resolve_again` look the names up, and if there are several addresses, choose the one that
@@ -16,10 +16,10 @@ use weave_transport as transport;
 use weave_types::socket_address::is_link_local;
 use weave_types::usable::{self, UnusableValue};
 
-/// Time limit for a name that was resolved before.
+/// Time limit for resolving a name again after its first resolution.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time limit for the first resolution; the C library queries unresponsive servers one after the
-/// other.
+/// Time limit for the first resolution. It is long because the C library waits for each
+/// unresponsive name server in turn.
 const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time after which the next address of a name is tried, while the previous attempt still runs (RFC
@@ -28,7 +28,7 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of addresses that are tried for one peer.
 const MAX_ADDRESSES: usize = 16;
 
-/// A peer cannot be dialled.
+/// Reason why a peer address given by the user can't be dialled.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     #[error("invalid peer name \"{0}\", should be host[:port]")]
@@ -51,7 +51,7 @@ pub enum PeerError {
     Unresolved { host: String, why: String },
 }
 
-/// Peers given by the user, by kind.
+/// Peers given by the user, sorted into IP addresses, host names and invalid entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ParsedPeers {
     /// Peers given by IP address.
@@ -148,9 +148,9 @@ pub async fn resolve(
         })
 }
 
-/// Resolves a peer again and returns the new address if it no longer has the address `known`
-/// (wire.md 12.6), or if another of its addresses answers sooner. Returns `None` if it cannot be
-/// resolved.
+/// Resolves a peer's name again, and returns a new address if the name no longer resolves to
+/// `known` or another of its addresses answers sooner (wire.md 12.6). Returns `None` if `known` is
+/// still the best address, or the name cannot be resolved.
 pub async fn resolve_again(
     text: &str,
     known: SocketAddr,
@@ -205,27 +205,30 @@ async fn addresses_of_host(
     from: Option<IpAddr>,
     limit: Duration,
 ) -> Result<Vec<SocketAddr>, PeerError> {
-    let failed = |why: String| PeerError::Unresolved {
-        host: host.to_owned(),
-        why,
-    };
-
     if let Some((ip, interface)) = split_zone(host) {
-        // An interface that is created again has another index.
+        // Look the index up each time, because it changes when the interface is recreated.
         let zone = interface.parse().or_else(|_| if_nametoindex(interface));
-        let zone = zone.map_err(|_| failed(format!("this host has no interface {interface}")))?;
+        let zone =
+            zone.map_err(|_| unresolved(host, format!("this host has no interface {interface}")))?;
         return Ok(vec![SocketAddrV6::new(ip, port, 0, zone).into()]);
     }
 
     let found = tokio::time::timeout(limit, lookup(host, from))
         .await
-        .map_err(|_| failed("the name servers do not answer".to_owned()))?
-        .map_err(|error| failed(error.to_string()))?;
+        .map_err(|_| unresolved(host, "the name servers do not answer".to_owned()))?
+        .map_err(|error| unresolved(host, error.to_string()))?;
 
     Ok(found
         .into_iter()
         .map(|ip| SocketAddr::new(ip, port))
         .collect())
+}
+
+fn unresolved(host: &str, why: String) -> PeerError {
+    PeerError::Unresolved {
+        host: host.to_owned(),
+        why,
+    }
 }
 
 /// Returns the addresses of a name that can be dialled from the address `from`, in the order in
@@ -245,10 +248,11 @@ async fn lookup(host: &str, from: Option<IpAddr>) -> std::io::Result<Vec<IpAddr>
     Ok(addresses)
 }
 
-/// Dials the addresses shortly after each other, and returns the one that accepts the connection
-/// first (RFC 8305). Returns `None` if none does, or if there is no choice. IPv6 goes before IPv4,
-/// and `known` before both, so that a name server which rotates its answers does not move the peer
-/// with each lookup.
+/// Dials the addresses in quick succession, and returns the first that accepts a connection (RFC
+/// 8305). Returns `None` if none accepts, or if there are fewer than two to choose from.
+///
+/// IPv6 is tried before IPv4. `known` is tried first of all, so that a name server that rotates its
+/// answers doesn't change the peer's address at each lookup.
 async fn first_to_answer(
     found: &[ResolvedPeer],
     known: Option<SocketAddr>,
@@ -273,7 +277,7 @@ async fn first_to_answer(
             (!is_own).then_some(peer)
         });
 
-        // A failure starts the next attempt at once.
+        // Give this attempt a head start. If an attempt fails, the next one starts immediately.
         if let Ok(Some(Ok(Some(peer)))) =
             tokio::time::timeout(ATTEMPT_DELAY, attempts.join_next()).await
         {

@@ -1,6 +1,6 @@
-//! One method for each [`Request`]. This is the only place that pairs a request with the type of
-//! its reply, so a caller cannot ask for the wrong one. Besides its own errors, each fails with
-//! [`RequestError::Stopping`] once the node ends.
+//! The methods of `NodeHandle`, one for each `NodeRequest`. This is the only place that pairs a
+//! request with the type of its reply, so a caller cannot ask for the wrong type. Besides its own
+//! errors, every method fails with `RequestError::Stopping` once the node has stopped.
 //!
 //! The methods are grouped by subject: peers, named networks, address allocation, DNS names,
 //! cluster membership and network policy. Most of those that write to the disk retry after a failed
@@ -33,16 +33,17 @@ use crate::{NodeHandle, ReplyValue};
 /// Options of [`NodeHandle::allocate`].
 #[derive(Debug, Clone, Default)]
 pub struct AllocateOptions {
-    /// `None` for the default subnet.
+    /// Subnet to allocate from, or `None` for the default subnet.
     pub subnet: Option<Cidr>,
     pub preference: AddressPreference,
     /// Whether the address is released when the owner's container ends.
     pub is_container: bool,
-    /// Whether to answer before the address is saved. [`NodeHandle::confirm`] waits for that.
+    /// Whether to answer before the address is saved to disk. The caller can then wait for the save
+    /// with `NodeHandle::confirm`.
     pub early: bool,
 }
 
-/// What [`NodeHandle::connect`] does with the earlier targets.
+/// What `NodeHandle::connect` does with the peers that were configured before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExistingTargets {
     Keep,
@@ -77,7 +78,7 @@ impl NodeHandle {
     /// Adds peers to dial, as the user wrote them. `port` is this host's mesh port.
     ///
     /// # Errors
-    /// Names the peers that are invalid; the others are added all the same.
+    /// If some peers are invalid. The error lists them, and the valid peers are still added.
     pub async fn connect(
         &self,
         peers: &[String],
@@ -106,7 +107,7 @@ impl NodeHandle {
         }
     }
 
-    /// Waits until the start is complete.
+    /// Waits until the node has finished starting.
     ///
     /// # Errors
     /// If the daemon is stopping.
@@ -114,11 +115,11 @@ impl NodeHandle {
         self.ask(NodeRequest::Started).await
     }
 
-    /// Finds or creates a named network, and keeps it for the holder. Waits for other hosts for at
-    /// most 90 s.
+    /// Finds or creates a named network, and registers `holder` as a user of it, which keeps the
+    /// network in existence. Waits at most 90 s for other hosts to respond.
     ///
     /// # Errors
-    /// If the network exists with other properties, no subnet can be had, or the disk fails.
+    /// If the network exists with other properties, no subnet is available, or the disk fails.
     pub async fn acquire_network(
         &self,
         spec: NetworkSpec,
@@ -143,7 +144,7 @@ impl NodeHandle {
         .await
     }
 
-    /// Removes a holder from all networks that it holds, if any.
+    /// Unregisters `holder` from all networks that it uses, if any.
     ///
     /// # Errors
     /// If the disk fails.
@@ -152,7 +153,7 @@ impl NodeHandle {
             .await
     }
 
-    /// Undoes this host's `weave network create`, and leaves the network to its other holders.
+    /// Undoes this host's `weave network create`. The network remains while anything else uses it.
     ///
     /// # Errors
     /// If the daemon is stopping, or the disk fails.
@@ -201,7 +202,7 @@ impl NodeHandle {
         .await
     }
 
-    /// Waits until an address that was allocated early is saved.
+    /// Waits until an address that was allocated with `AllocateOptions::early` is saved to disk.
     ///
     /// # Errors
     /// If the change cannot be saved.
@@ -231,7 +232,7 @@ impl NodeHandle {
         .await
     }
 
-    /// Returns the addresses of an owner, in the default subnet for `None`.
+    /// Returns an owner's addresses in `subnet`, or in the default subnet if that is `None`.
     ///
     /// # Errors
     /// If allocation is disabled, or the disk fails.
@@ -263,7 +264,8 @@ impl NodeHandle {
         self.ask_with_retry(|| NodeRequest::Owners).await
     }
 
-    /// Releases one address of an owner, or all, with the names at them.
+    /// Releases an owner's address `addr`, or all its addresses if that is `None`, and removes the DNS
+    /// names that point to them.
     ///
     /// # Errors
     /// If the owner has no such address, or the disk fails.
@@ -291,8 +293,9 @@ impl NodeHandle {
         .await
     }
 
-    /// Takes an address without assigning an owner, if it is free in this host's space and its
-    /// subnet has plenty of free addresses. Returns whether it did.
+    /// Marks an address as used without assigning an owner. This only succeeds if the address is free
+    /// in this host's part of the range, and its subnet has plenty of free addresses. Returns whether
+    /// the address was taken.
     ///
     /// # Errors
     /// If allocation is disabled, or the disk fails.
@@ -300,7 +303,8 @@ impl NodeHandle {
         self.ask_with_retry(|| NodeRequest::TakeFree(cidr)).await
     }
 
-    /// Keeps a released address from other containers, unless no other one is free.
+    /// Reserves a released address for `time`. Until then, it is only given to another container if no
+    /// other address is free.
     ///
     /// # Errors
     /// If allocation is disabled.
@@ -308,7 +312,7 @@ impl NodeHandle {
         self.ask(NodeRequest::Spare(addr, time)).await
     }
 
-    /// Waits until the address ring exists.
+    /// Waits until the peers have divided the address range among themselves (the "ring").
     ///
     /// # Errors
     /// If allocation is disabled, or the disk fails.
@@ -316,7 +320,7 @@ impl NodeHandle {
         self.ask_with_retry(|| NodeRequest::Prime).await
     }
 
-    /// Joins the conflicting address ring of a peer.
+    /// Resolves a conflict between two divisions of the address range by adopting that of a peer.
     ///
     /// # Errors
     /// If there is no such conflict, or the disk fails.
@@ -325,7 +329,7 @@ impl NodeHandle {
             .await
     }
 
-    /// Gives all address space to another peer.
+    /// Hands all of this host's address space over to another peer, before this host leaves.
     ///
     /// # Errors
     /// If the change cannot be saved.
@@ -333,16 +337,17 @@ impl NodeHandle {
         self.ask_with_retry(|| NodeRequest::Depart).await
     }
 
-    /// Ends the hold on a restored host.
+    /// Lets a host that was restored from a backup resume normal operation.
     ///
     /// # Errors
-    /// If hosts have not answered and `force` is not set, this host is shut out, or the disk fails.
+    /// If some hosts have not answered and `force` is not set, the cluster has excluded this host, or
+    /// the disk fails.
     pub async fn confirm_restore(&self, force: bool) -> Result<(), RequestError> {
         self.ask(NodeRequest::ConfirmRestore { force }).await
     }
 
-    /// Gives up the lease of an ephemeral host, and waits until its lease server knows that, if it
-    /// is reachable.
+    /// Gives up the lease of an ephemeral host. If the lease server is reachable, waits until it has
+    /// been told.
     ///
     /// # Errors
     /// If the daemon stops.
@@ -350,8 +355,8 @@ impl NodeHandle {
         self.ask(NodeRequest::Leave).await
     }
 
-    /// Takes over the address space of a peer. Returns the number of addresses; `None` without
-    /// allocation.
+    /// Takes over the address space of a peer. Returns the number of addresses gained, or `None` if
+    /// address allocation is disabled.
     ///
     /// # Errors
     /// If the takeover is refused, or the disk fails.
@@ -376,7 +381,8 @@ impl NodeHandle {
             .await
     }
 
-    /// Registers a DNS name. Without a scope, it gets that of the container at the address.
+    /// Registers a DNS name. If no scope is given, the name gets the scope of the container that has
+    /// the address.
     ///
     /// # Errors
     /// If the name is refused, or the disk fails.
@@ -414,7 +420,7 @@ impl NodeHandle {
         self.ask(NodeRequest::Names).await
     }
 
-    /// Saves a value together with the node's own; `None` removes the key.
+    /// Saves a key-value pair along with the node's own state. A value of `None` removes the key.
     ///
     /// # Errors
     /// If the change cannot be saved.
@@ -474,7 +480,7 @@ impl NodeHandle {
             .await
     }
 
-    /// Accepts the token whose secret has this fingerprint.
+    /// Creates an invitation: hosts may then join with the token whose secret has the fingerprint `id`.
     ///
     /// # Errors
     /// If this host is not an admin of a locked cluster, or has too many tokens.
@@ -509,7 +515,7 @@ impl NodeHandle {
             .await
     }
 
-    /// Withdraws the invitation whose ID begins like this.
+    /// Withdraws the invitation whose ID starts with `id`.
     ///
     /// # Errors
     /// If this host has issued no such invitation.
@@ -518,7 +524,8 @@ impl NodeHandle {
             .await
     }
 
-    /// Revokes a host. The recovery key signs if it is given.
+    /// Revokes a host. The revocation is signed with the recovery key if one is given, and otherwise
+    /// with this host's key.
     ///
     /// # Errors
     /// If the signer may not revoke, or the name does not identify another host.
@@ -532,7 +539,7 @@ impl NodeHandle {
     }
 
     /// Asks the other members to confirm the revocation of a key, and returns the nicknames of
-    /// those that have not yet.
+    /// the members that haven't confirmed it yet.
     ///
     /// # Errors
     /// If the key is not revoked.
@@ -542,10 +549,10 @@ impl NodeHandle {
             .ok_or_else(|| RequestError::bad("the revocation has become void: see 'weave hosts'"))
     }
 
-    /// Takes a revocation that `weave revoke` has printed on another host.
+    /// Applies a revocation record that `weave revoke` printed on another host.
     ///
     /// # Errors
-    /// If the text is damaged, or the revocation does not count in this cluster.
+    /// If the text is damaged, or the revocation is not valid in this cluster.
     pub async fn apply_revocation(
         &self,
         record: String,
@@ -563,7 +570,7 @@ impl NodeHandle {
             .await
     }
 
-    /// Publishes documents, and waits until they are enforced. Returns warnings.
+    /// Publishes policy documents, and waits until they are enforced. Returns warnings.
     ///
     /// # Errors
     /// If this host may not change policies, or they exceed a limit.
@@ -575,7 +582,7 @@ impl NodeHandle {
             .await
     }
 
-    /// Deletes documents, and waits until that is enforced. Returns warnings.
+    /// Deletes policy documents, and waits until the deletion has taken effect. Returns warnings.
     ///
     /// # Errors
     /// If this host may not change policies.
@@ -584,7 +591,8 @@ impl NodeHandle {
             .await
     }
 
-    /// Labels a port, and waits until its rules are enforced. Returns warnings.
+    /// Assigns policy labels to a container's port, and waits until the rules that select those labels
+    /// are enforced. Returns warnings.
     ///
     /// # Errors
     /// If the rules cannot be enforced, so that the container must not be attached.
@@ -597,8 +605,8 @@ impl NodeHandle {
             .await
     }
 
-    /// Waits until this host enforces the rules of the container behind a port on its secondary
-    /// ports. Returns warnings.
+    /// Waits until a container's policy rules are also enforced on its secondary interfaces. `ifindex`
+    /// identifies the container by its primary port. Returns warnings.
     ///
     /// # Errors
     /// If they cannot be enforced, or the daemon is stopping.
@@ -607,8 +615,8 @@ impl NodeHandle {
             .await
     }
 
-    /// Withdraws the labels of this host's containers, because it leaves the cluster. Returns
-    /// warnings.
+    /// Withdraws the policy labels of this host's containers before the host leaves the cluster.
+    /// Returns warnings.
     ///
     /// # Errors
     /// If the daemon is stopping.
@@ -633,8 +641,8 @@ impl NodeHandle {
             .await
     }
 
-    /// Waits until no other host gives these addresses the rights of a container, so that the
-    /// bridge may have them.
+    /// Prepares to assign addresses to this host's bridge: waits until no other host still treats them
+    /// as container addresses, which would give this host that container's policy rights.
     ///
     /// # Errors
     /// If a host does not confirm that, or the daemon is stopping.
@@ -651,7 +659,8 @@ impl NodeHandle {
         self.ask(NodeRequest::Policy(PolicyRequest::View)).await
     }
 
-    /// Replaces the peers of a Kubernetes cluster. Returns what this node has to publish.
+    /// Replaces the list of Kubernetes nodes that are this host's peers. Returns the identity that this
+    /// node must publish to them.
     ///
     /// # Errors
     /// If the daemon is stopping, or does not run on a Kubernetes node.
@@ -662,7 +671,7 @@ impl NodeHandle {
         self.ask(NodeRequest::SetNodes(list)).await
     }
 
-    /// Returns whether Kubernetes has listed its objects since the start.
+    /// Returns whether the initial list of policy objects has been received from Kubernetes.
     ///
     /// # Errors
     /// If the daemon is stopping.

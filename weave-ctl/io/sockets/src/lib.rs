@@ -4,12 +4,12 @@
 //! daemon's socket if there is one. Requests that arrived in between are still queued in it, and no
 //! other program could take its port.
 //!
-//! This crate is only the table of those sockets. Like the descriptors in it, the table belongs to
-//! the process. The daemon mirrors it to the standby process, which outlives the daemon. Until
-//! [`enable`] is called, nothing is held.
+//! This crate only contains the table of those sockets, which is global to the process, like the
+//! descriptors in it. The daemon mirrors the table to the standby process, which outlives it. Until
+//! `enable` is called, no sockets are retained.
 //!
-//! A socket is *claimed* while its [`SocketClaim`] exists. Dropping the claim doesn't close the
-//! socket, because a daemon that exits drops all of them; [`release`] does.
+//! A socket is *claimed* while its `SocketClaim` exists. Dropping the claim doesn't close the
+//! socket, because an exiting daemon drops all its claims. Call `release` to close it.
 
 pub mod ports;
 
@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-/// How long the other holders of a released socket may take to close it.
+/// How long to wait for other processes to close their copies of a released socket.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -109,7 +109,7 @@ impl SocketFile {
     }
 }
 
-/// A held socket.
+/// A socket in the table, which keeps it open across restarts of the daemon.
 #[derive(Clone, Debug)]
 pub struct KeptSocket {
     /// Descriptor of the socket.
@@ -118,14 +118,16 @@ pub struct KeptSocket {
     pub unclaimed_since: Option<Instant>,
 }
 
-/// Proof that a part of the daemon serves a socket. Keep it as long as the socket.
+/// Marks a socket as in use by some part of the daemon. Keep the claim alive for as long as the
+/// socket is being served.
 #[derive(Debug)]
 #[must_use]
 pub struct SocketClaim {
     key: SocketKey,
-    /// The table's copy; `None` if the socket isn't held.
-    held: Option<Arc<OwnedFd>>,
-    /// File to remove at the end. The standby process removes those of held sockets.
+    /// The table's copy of the descriptor, or `None` if the socket isn't in the table.
+    retained: Option<Arc<OwnedFd>>,
+    /// Socket file to remove on drop. It is `None` for sockets in the table, because the standby
+    /// process removes their files.
     file: Option<SocketFile>,
 }
 
@@ -135,9 +137,11 @@ impl Drop for SocketClaim {
             file.remove();
         }
 
-        let Some(held) = &self.held else { return };
+        let Some(retained) = &self.retained else {
+            return;
+        };
         if let Some(entry) = table().get_mut(&self.key)
-            && Arc::ptr_eq(&entry.socket, held)
+            && Arc::ptr_eq(&entry.socket, retained)
         {
             entry.unclaimed_since = Some(Instant::now());
         }
@@ -155,7 +159,8 @@ fn changed() {
     }
 }
 
-/// Starts to hold sockets, beginning with those of the previous daemon. `on_change` must not block.
+/// Starts retaining sockets, beginning with those inherited from the previous daemon. `on_change`
+/// is called after each change of the table, and must not block.
 pub fn enable(inherited: Vec<(SocketKey, OwnedFd)>, on_change: impl Fn() + Send + Sync + 'static) {
     for (key, socket) in inherited {
         let entry = KeptSocket {
@@ -173,7 +178,7 @@ pub fn snapshot() -> BTreeMap<SocketKey, KeptSocket> {
     table().clone()
 }
 
-/// Claims the held socket with this key, or creates one with `bind`.
+/// Claims the retained socket with this key, or creates one with `bind`.
 ///
 /// # Errors
 /// The error of `bind`, or that the process has no free descriptor.
@@ -188,30 +193,30 @@ where
             socket,
             SocketClaim {
                 key,
-                held: None,
+                retained: None,
                 file,
             },
         ));
     }
 
-    let held = match claim(&key) {
-        Some(held) => held,
+    let retained = match claim(&key) {
+        Some(retained) => retained,
         None => {
-            let held = Arc::new(bind_in_place_of_unclaimed(&key, bind)?.into());
+            let retained = Arc::new(bind_in_place_of_unclaimed(&key, bind)?.into());
             let entry = KeptSocket {
-                socket: Arc::clone(&held),
+                socket: Arc::clone(&retained),
                 unclaimed_since: None,
             };
             table().insert(key.clone(), entry);
-            held
+            retained
         }
     };
     changed();
 
-    let copy = held.try_clone();
+    let copy = retained.try_clone();
     let claim = SocketClaim {
         key,
-        held: Some(held),
+        retained: Some(retained),
         file: None,
     };
     Ok((copy?.into(), claim))
@@ -230,7 +235,7 @@ pub fn listen_tcp(address: SocketAddr) -> io::Result<(TcpListener, SocketClaim)>
 }
 
 fn claim(key: &SocketKey) -> Option<Arc<OwnedFd>> {
-    // Nobody can connect to a Unix socket whose file was deleted.
+    // Don't reuse a Unix socket whose file was deleted, because nobody can connect to it.
     if key.path().is_some_and(|path| !path.exists()) {
         return None;
     }
@@ -241,8 +246,8 @@ fn claim(key: &SocketKey) -> Option<Arc<OwnedFd>> {
     Some(Arc::clone(&entry.socket))
 }
 
-/// Binds a socket. After a change of options, a held socket with another address may still occupy
-/// the port.
+/// Binds a socket. After a configuration change, an unclaimed socket with the old address may still
+/// occupy the port. In that case, releases the old socket and retries until the port is free.
 fn bind_in_place_of_unclaimed<S>(
     key: &SocketKey,
     bind: impl Fn() -> io::Result<S>,
@@ -264,8 +269,8 @@ fn bind_in_place_of_unclaimed<S>(
     }
 }
 
-/// Stops holding the unclaimed sockets that `is_obsolete` selects, and returns them. Its second
-/// argument is how long the socket has been unclaimed.
+/// Removes the unclaimed sockets that `is_obsolete` selects from the table, and returns them. The
+/// predicate's second argument is how long the socket has been unclaimed.
 pub fn release(is_obsolete: impl Fn(&SocketKey, Duration) -> bool) -> Vec<(SocketKey, KeptSocket)> {
     let released: Vec<_> = table()
         .extract_if(.., |key, entry| {

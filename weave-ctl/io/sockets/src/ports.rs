@@ -1,8 +1,8 @@
 //! Finds out who occupies a port.
 //!
-//! Any user may bind weave's ports while they're free, and must not keep the daemon from starting
-//! that way. A port that root occupies is different: the administrator has decided so, and it may
-//! be another weave.
+//! Any user can bind weave's ports while they're free, and that must not prevent the daemon from
+//! starting. A port that root occupies is different: that is the administrator's decision, and the
+//! program may be another instance of weave.
 
 use std::{fs, io};
 
@@ -17,8 +17,8 @@ pub fn is_tcp_conflict_with_user(address: &str, error: &io::Error) -> bool {
         return false;
     };
 
-    // The user's socket may be missing from the list: the kernel omits TCP sockets that are only
-    // bound.
+    // Check that root isn't listening, instead of looking for the user's socket. The kernel doesn't
+    // list TCP sockets that are bound but not listening.
     error.kind() == io::ErrorKind::AddrInUse
         && !sockets("tcp", port)
             .iter()

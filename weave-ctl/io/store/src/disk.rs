@@ -1,5 +1,5 @@
-//! Database file of the store. redb refuses all operations after a disk error, so the file is then
-//! opened again. Content that was lost (deleted file, full disk) is restored as soon as possible.
+//! The store's database file. redb refuses all operations after a disk error, so `Disk` then
+//! reopens the file. It also rewrites any content that was lost to a deleted file or a full disk.
 
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, OpenOptions};
@@ -20,11 +20,11 @@ pub(super) type Content = BTreeMap<String, Vec<u8>>;
 pub(super) type Write = (String, Option<Vec<u8>>);
 
 pub(super) const TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("weave");
-/// Key that is written and removed to test for free space. The file keeps that space for the next
-/// changes.
+/// Key that is written and then removed to test for free disk space. The file stays enlarged, which
+/// reserves that space for the next changes.
 const KEY_ROOM: &str = "room";
-/// Size of the test value, in bytes. With a smaller one, the next change on an almost full disk
-/// might fail again.
+/// Size of the value that tests for free space, in bytes. With a smaller value, the test could pass
+/// on an almost full disk and the next real change fail again.
 const ROOM: usize = 256 << 10;
 
 /// Time limit for finding a pause between the writes of another process.
@@ -43,7 +43,14 @@ pub(super) struct Disk {
 struct OpenDatabase {
     db: Database,
     /// Device and inode, to detect that the file was replaced.
-    file: Option<(u64, u64)>,
+    file: Option<FileId>,
+}
+
+/// Identity of a file, independent of its path.
+#[derive(Debug, PartialEq, Eq)]
+struct FileId {
+    device: u64,
+    inode: u64,
 }
 
 impl Disk {
@@ -73,7 +80,7 @@ impl Disk {
         Ok((Self::closed(path), content))
     }
 
-    /// Returns a file that is opened with the first write.
+    /// Returns a `Disk` that doesn't open its file until the first write.
     pub(crate) fn closed(path: &Path) -> Self {
         Self::with(path, None)
     }
@@ -110,7 +117,7 @@ impl Disk {
 
     /// Reopens the file, tests for free space, and writes all missing or different content.
     pub(crate) fn reopen(&mut self, all: impl FnOnce() -> Content) -> Result<(), StoreError> {
-        // The lock of the open file would prevent reopening.
+        // Close the database first, because its file lock would prevent reopening.
         self.open = None;
         let reopened = open(&self.path).and_then(|(open, found)| {
             let all = all();
@@ -140,8 +147,8 @@ impl Disk {
     }
 }
 
-/// Reads a file until two passes agree. The result is the file as it was between them, which is
-/// what a crash at that moment would have left, so redb recovers the last transaction from it.
+/// Reads a file that another process may be writing, repeating until two consecutive reads agree.
+/// The result is a state that a crash could have left, so redb can recover its last transaction.
 fn read_at_rest(path: &Path) -> io::Result<Vec<u8>> {
     let started = Instant::now();
     let mut previous = std::fs::read(path)?;
@@ -189,9 +196,12 @@ fn create(path: &Path) -> io::Result<()> {
 }
 
 /// Returns the device and inode of a file.
-fn file_id(path: &Path) -> Option<(u64, u64)> {
+fn file_id(path: &Path) -> Option<FileId> {
     let file = std::fs::metadata(path).ok()?;
-    Some((file.dev(), file.ino()))
+    Some(FileId {
+        device: file.dev(),
+        inode: file.ino(),
+    })
 }
 
 fn content(db: &Database) -> Result<Content, redb::Error> {

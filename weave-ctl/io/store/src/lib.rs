@@ -9,11 +9,11 @@
 //! read-only), changes that a client waits for are refused; others are kept in memory and saved
 //! later.
 //!
-//! States: *writable*, and *failing* from a failed write until a write or [`Store::recover`]
-//! succeeds.
+//! A `Store` is either *writable* or *failing*. It becomes failing when a write fails, and writable
+//! again when a write or `Store::recover` succeeds.
 //!
-//! Invariants: reads see every accepted change, saved or delayed, and never a refused one. Delayed
-//! changes reach the disk no later than the next change that does.
+//! Reads see every accepted change, whether saved or delayed, and never a refused one. Delayed
+//! changes are written along with the next change that reaches the disk, at the latest.
 
 mod disk;
 mod snapshot;
@@ -43,8 +43,8 @@ pub const FILE_NAME: &str = "weave.redb";
 /// (docs/reference/versions.md).
 pub const VERSION: u32 = 4;
 const KEY_VERSION: &str = "version";
-/// Key of the allocator's ring without its entries. All keys of the allocator begin with
-/// [`IPAM_PREFIX`].
+/// Key of the allocator's ring header: everything about the ring except its entries. All of the
+/// allocator's keys begin with `IPAM_PREFIX`.
 const KEY_IPAM_HEAD: &str = "ipam:head";
 const KEY_IPAM_VOTER: &str = "ipam:voter";
 /// Prefix of ring entries, followed by the token as eight hexadecimal digits.
@@ -57,7 +57,7 @@ const IPAM_PREFIX: &str = "ipam:";
 const KEY_DIRECT_PEERS: &str = "direct-peers";
 const KEY_EXPOSED: &str = "exposed";
 const KEY_SERVICES: &str = "services";
-/// Prefix of the records of interfaces, followed by their keys.
+/// Prefix of the records of container interfaces, followed by each record's own key.
 const ATTACHED_PREFIX: &str = "attached:";
 const FLAG_PREFIX: &str = "flag:";
 
@@ -73,7 +73,7 @@ pub struct Store {
     path: PathBuf,
     /// Locked during disk operations.
     disk: Mutex<Disk>,
-    /// Locked for short times only.
+    /// Only locked briefly, and never during disk operations.
     memory: Mutex<StoreCache>,
     /// Whether changes that cannot be saved are refused instead of delayed.
     strict: AtomicBool,
@@ -108,7 +108,7 @@ pub struct StoredState {
     pub flags: BTreeMap<String, String>,
 }
 
-/// The store cannot be used.
+/// Reason why the store can't be opened, read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// Another process has opened the file.
@@ -174,7 +174,7 @@ impl Store {
         self.strict.store(strict, Ordering::Release);
     }
 
-    /// Waits until a change has been saved since the last call. For one caller only.
+    /// Waits until a change has been saved since the last call. Only one task may wait on this.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
@@ -185,12 +185,12 @@ impl Store {
     }
 
     /// Tries to save delayed changes after a disk failure. Blocks for as long as the disk takes.
-    /// Returns the reason why that has failed.
+    /// Returns the reason if the disk is still failing.
     pub fn recover(&self) -> Option<String> {
         let requested_at = Instant::now();
         let mut disk = self.lock();
 
-        // Another thread has tried while this one waited for the lock.
+        // Skip the attempt if another thread made one while this thread was waiting for the lock.
         let tried = disk.tried.is_some_and(|tried| tried > requested_at);
         if self.write_failure().is_some() && !tried {
             let result = disk.reopen(|| self.memory().take_all());
@@ -251,7 +251,7 @@ impl Store {
         })
     }
 
-    /// Returns the error for content that its reader has refused.
+    /// Builds the error for a caller that has found the stored content to be invalid.
     pub fn damaged(&self, error: &dyn std::error::Error) -> StoreError {
         StoreError::Corrupt(self.path.clone(), error.to_string())
     }
@@ -281,7 +281,7 @@ impl Store {
         let mut state = PersistedIpam::new(head);
         state.voter = self.get(KEY_IPAM_VOTER)?;
         for (key, raw) in self.all(IPAM_ENTRY_PREFIX) {
-            // Keys are sorted, and so are their tokens.
+            // The keys contain the tokens, so iterating in key order yields the entries in ring order.
             state
                 .ring
                 .entries
@@ -313,8 +313,8 @@ impl Store {
         self.commit_now(self.writes(changes)?)
     }
 
-    /// Saves changes of the allocator's state, delayed if the disk fails; for changes received from
-    /// other peers.
+    /// Saves changes of the allocator's state, or delays them if the disk fails. Use this for changes
+    /// that were received from other peers.
     ///
     /// # Errors
     /// If the changes cannot be encoded. A disk failure is not an error.
@@ -395,7 +395,7 @@ impl Store {
         self.put(&format!("{FLAG_PREFIX}{name}"), value)
     }
 
-    /// Returns the values of all keys with the prefix, by the rest of the key.
+    /// Returns the values of all keys that start with `prefix`, keyed by the rest of the key.
     ///
     /// # Errors
     /// [`StoreError::Corrupt`] if a stored entry cannot be parsed.
@@ -462,7 +462,7 @@ impl Store {
 
     fn commit_now(&self, writes: Vec<Write>) -> Result<(), StoreError> {
         let mut disk = self.lock();
-        let (delayed, effective) = self.memory().effective(writes);
+        let PendingWrites { delayed, effective } = self.memory().effective(writes);
         if effective.is_empty() {
             return Ok(());
         }
@@ -480,10 +480,19 @@ impl Store {
     }
 }
 
+/// The writes that make up one transaction.
+#[derive(Default)]
+struct PendingWrites {
+    /// Earlier changes that could not be saved at the time.
+    delayed: Vec<Write>,
+    /// New writes that change the stored content.
+    effective: Vec<Write>,
+}
+
 impl StoreCache {
-    /// Returns the delayed writes, which then no longer count as delayed, and those of `writes`
-    /// that change anything. Both lists are empty if `writes` changes nothing.
-    fn effective(&mut self, writes: Vec<Write>) -> (Vec<Write>, Vec<Write>) {
+    /// Drops the `writes` that change nothing. If any remain, returns them along with the delayed
+    /// writes, which then no longer count as delayed. Otherwise both lists are empty.
+    fn effective(&mut self, writes: Vec<Write>) -> PendingWrites {
         // The last write of each key takes precedence.
         let writes: BTreeMap<String, Option<Vec<u8>>> = writes.into_iter().collect();
         let effective: Vec<Write> = writes
@@ -493,17 +502,20 @@ impl StoreCache {
             })
             .collect();
         if effective.is_empty() {
-            return (Vec::new(), effective);
+            return PendingWrites::default();
         }
 
         let delayed = std::mem::take(&mut self.delayed)
             .into_iter()
             .map(|key| (key.clone(), self.all.get(&key).cloned()));
-        (delayed.collect(), effective)
+        PendingWrites {
+            delayed: delayed.collect(),
+            effective,
+        }
     }
 
-    /// Returns the complete content for a file that is opened again. It includes the delayed
-    /// changes, so these no longer count as delayed.
+    /// Returns the complete content, for writing to a reopened file. That saves the delayed changes too,
+    /// so they no longer count as delayed.
     fn take_all(&mut self) -> Content {
         self.delayed.clear();
         self.all.clone()

@@ -79,7 +79,7 @@ impl StoreSnapshot {
     /// If the disk fails. The old file then remains.
     pub fn write(&self, path: &Path) -> Result<(), StoreError> {
         let new = path.with_extension("new");
-        // An interrupted attempt may have left one.
+        // An interrupted attempt may have left its temporary file behind.
         let _ = fs::remove_file(&new);
         Disk::closed(&new).reopen(|| self.content())?;
         fs::rename(&new, path).map_err(|error| from_io(path, &error))
@@ -92,7 +92,7 @@ impl StoreSnapshot {
             .collect()
     }
 
-    /// Returns a store without a file, which must not commit anything.
+    /// Returns a store that has this content but no file. Only use it to read, never to commit.
     fn reader(&self) -> Store {
         let path = Path::new(FILE_NAME);
         Store::with(path, Disk::closed(path), self.content())
@@ -100,7 +100,8 @@ impl StoreSnapshot {
 }
 
 impl Store {
-    /// Checks the version and the values. Unlike a new store, a copy must have a version.
+    /// Validates the version and the values of a copied store, and returns its content. A missing
+    /// version is an error here, whereas a new store would be given one.
     fn check_copy(&self) -> Result<StoredState, StoreError> {
         if self.get::<u32>(KEY_VERSION)?.is_none() {
             return Err(StoreError::Corrupt(

@@ -1,6 +1,9 @@
 //! Memory budget for messages that are incomplete, or complete but not handled yet. All connections
 //! share it, so that unauthenticated peers cannot exhaust the host's memory with large messages
 //! that they never finish.
+//!
+//! Each connection has a `MessageMemory`, which reserves space from a `MemoryBudget` before a large
+//! message is read. The complete message carries a `Reservation` that frees the space on drop.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,11 +12,11 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-/// Size up to which a message is not counted, in bytes: nearly all messages are smaller.
+/// Messages up to this size, in bytes, don't count against the budget. Nearly all are smaller.
 const UNCOUNTED_SIZE: usize = 32 * 1024;
-/// Age after which an incomplete message may lose its memory to a waiting message.
+/// Age after which an incomplete message may be aborted to free memory for a waiting message.
 const MAX_AGE: Duration = Duration::from_secs(10);
-/// Interval at which waiting messages retry.
+/// Interval at which a message that is waiting for memory checks the budget again.
 const POLL: Duration = Duration::from_millis(500);
 /// Budget for unauthenticated connections: room for six messages of the maximum size
 /// ([`MAX_BODY`](weave_mesh::message::MAX_BODY)).
@@ -36,7 +39,7 @@ struct MemoryBudget {
 
 #[derive(Debug)]
 struct BudgetState {
-    held: usize,
+    reserved: usize,
     unfinished: BTreeMap<u64, PartialMessage>,
     latest: u64,
 }
@@ -58,7 +61,7 @@ impl PartialMessage {
 #[derive(Debug, PartialEq, Eq)]
 enum GrowthOutcome {
     Granted,
-    /// The message must wait until others are handled or exceed their time.
+    /// The budget is exhausted. The message must wait until other messages are handled or aborted.
     Wait,
     Reclaimed,
 }
@@ -68,7 +71,7 @@ impl MemoryBudget {
         Self {
             capacity,
             state: Mutex::new(BudgetState {
-                held: 0,
+                reserved: 0,
                 unfinished: BTreeMap::new(),
                 latest: 0,
             }),
@@ -94,12 +97,14 @@ impl MemoryBudget {
         number
     }
 
-    /// Increases the memory of an incomplete message to `bytes`. If too little is left, messages
-    /// older than [`MAX_AGE`] are dropped, starting with the largest product of size and age.
+    /// Increases the memory of an incomplete message to `bytes`. If the budget is exhausted, aborts
+    /// messages older than `MAX_AGE` to make room, starting with the largest product of size and age.
     fn grow(&self, now: Instant, number: u64, bytes: usize) -> GrowthOutcome {
         let mut state = self.state();
         let BudgetState {
-            held, unfinished, ..
+            reserved,
+            unfinished,
+            ..
         } = &mut *state;
 
         loop {
@@ -108,8 +113,8 @@ impl MemoryBudget {
             };
 
             let more = bytes.saturating_sub(message.bytes);
-            if *held + more <= self.capacity {
-                *held += more;
+            if *reserved + more <= self.capacity {
+                *reserved += more;
                 if message.bytes == 0 {
                     message.since = now;
                 }
@@ -125,7 +130,7 @@ impl MemoryBudget {
                 return GrowthOutcome::Wait;
             };
             if let Some(given_up) = unfinished.remove(&number) {
-                *held = held.saturating_sub(given_up.bytes);
+                *reserved = reserved.saturating_sub(given_up.bytes);
                 given_up.reclaimed.notify_one();
             }
         }
@@ -133,7 +138,7 @@ impl MemoryBudget {
 
     fn free(&self, bytes: usize) {
         let mut state = self.state();
-        state.held = state.held.saturating_sub(bytes);
+        state.reserved = state.reserved.saturating_sub(bytes);
         drop(state);
         self.freed.notify_waiters();
     }
@@ -166,7 +171,8 @@ impl MessageMemory {
         }
     }
 
-    /// Flag that is set once the remote is authenticated; applies from the next message on.
+    /// Returns the flag to set once the remote is authenticated. From the next message on, the larger
+    /// budget then applies.
     pub(crate) fn is_authenticated(&self) -> &Arc<AtomicBool> {
         &self.is_authenticated
     }
@@ -181,7 +187,7 @@ impl MessageMemory {
         let (budget, number) = match self.counted {
             Some(counted) => counted,
             None => {
-                // The previous notifier may hold a notification of an earlier message.
+                // Use a new notifier, as the old one may still have a notification for an earlier message.
                 self.reclaimed = Arc::default();
                 let budget = match (self.is_authenticated.load(Ordering::Relaxed), self.budgets) {
                     (false, [unauthenticated, _]) => unauthenticated,
@@ -266,8 +272,8 @@ mod tests {
         [32, 128].map(|capacity| &*Box::leak(Box::new(MemoryBudget::new(capacity * MIB))))
     }
 
-    fn held(budgets: [&MemoryBudget; 2]) -> [usize; 2] {
-        budgets.map(|budget| budget.state().held)
+    fn reserved(budgets: [&MemoryBudget; 2]) -> [usize; 2] {
+        budgets.map(|budget| budget.state().reserved)
     }
 
     #[test]
@@ -278,11 +284,13 @@ mod tests {
         let silent: Vec<u64> = (0..208).map(|_| begin()).collect();
         let grow =
             |secs, number, bytes| budget.grow(started + Duration::from_secs(secs), number, bytes);
+
         let granted = silent
             .iter()
             .filter(|n| grow(0, **n, 10 * MIB) == GrowthOutcome::Granted);
         assert_eq!(granted.count(), 3);
-        // Messages of usual size still fit, and soon large ones as well.
+
+        // An ordinary message still fits, and a large one fits once the silent ones are old enough.
         assert_eq!(grow(1, begin(), MIB), GrowthOutcome::Granted);
         let large = begin();
         assert_eq!(grow(9, large, 10 * MIB), GrowthOutcome::Wait);
@@ -292,7 +300,7 @@ mod tests {
             GrowthOutcome::Granted,
             "one after the other"
         );
-        assert!(budget.state().held <= 32 * MIB);
+        assert!(budget.state().reserved <= 32 * MIB);
     }
 
     #[tokio::test]
@@ -304,13 +312,16 @@ mod tests {
             memory.reserve(10 * MIB).await.unwrap();
             silent.push(memory);
         }
+
         let mut neighbour = MessageMemory::with_budgets(budgets);
         neighbour.is_authenticated().store(true, Ordering::Relaxed);
         neighbour.reserve(10 * MIB).await.unwrap();
         assert_eq!(neighbour.unless_reclaimed(async { 7 }).await, Ok(7));
-        assert_eq!(held(budgets), [30 * MIB, 10 * MIB]);
+
+        assert_eq!(reserved(budgets), [30 * MIB, 10 * MIB]);
+
         drop((silent, neighbour));
-        assert_eq!(held(budgets), [0, 0]);
+        assert_eq!(reserved(budgets), [0, 0]);
     }
 
     #[tokio::test]
@@ -322,6 +333,7 @@ mod tests {
             memory.reserve(8 * MIB).await.unwrap();
             whole.push(memory.finish().unwrap());
         }
+
         let mut next = MessageMemory::with_budgets(budgets);
         let mut waiting = Box::pin(next.reserve(MIB));
         assert!(
@@ -329,6 +341,7 @@ mod tests {
                 .await
                 .is_err()
         );
+
         whole.pop();
         waiting.await.unwrap();
         assert!(next.finish().is_some() && next.finish().is_none());
@@ -339,6 +352,9 @@ mod tests {
         let budgets = budgets();
         let mut memory = MessageMemory::with_budgets(budgets);
         memory.reserve(UNCOUNTED_SIZE).await.unwrap();
-        assert_eq!((held(budgets), memory.finish().is_none()), ([0, 0], true));
+        assert_eq!(
+            (reserved(budgets), memory.finish().is_none()),
+            ([0, 0], true)
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The two kinds of stream below a connection.
+//! The byte stream that carries a peer connection: either TCP, or weave's reliable stream over UDP.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -4,9 +4,10 @@
 //! therefore waits until the remote can detect this as well: closing at once would discard the data
 //! that the remote needs for that.
 //!
-//! States, in order: *headers*, which settle the version; *keys*, by the password's key exchange or
-//! by TLS, unless the connection is unencrypted; *features*; *established*. A stream for frames
-//! leaves after the headers with its ticket, and a joining host after TLS.
+//! The handshake first exchanges *headers*, which settle the protocol version. Unless the
+//! connection is unencrypted, it then agrees on *keys*, using the password or TLS. Finally it
+//! exchanges *features*, and yields an `EstablishedConnection`. Two kinds of connection finish
+//! early: a stream for data frames after the headers, and a host that wants to join after TLS.
 //!
 //! Invariants: no state is entered twice, every read has a deadline, and the caller gets no
 //! connection after a failure.
@@ -45,11 +46,11 @@ pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const INBOUND_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for the rest of the handshake if this peer dialled, and for each later message.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time that the remote gets to detect the reason for the end of the connection.
+/// Time to wait before closing, so that the remote can read why the connection is ending.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Unencrypted answer of a listener to a first message that it cannot decrypt. It is shorter than
-/// any encrypted message, so the remote reports `Unable to decrypt TCP msg`, as for the features of
-/// a peer with another password.
+/// Plaintext reply that a listener sends if it can't decrypt the first message. It is shorter than
+/// any encrypted message, so the remote reports `Unable to decrypt TCP msg`: the same error that it
+/// would report for a message encrypted with a different password.
 const REFUSAL: &[u8] = b"wrong password";
 
 /// Which end has opened a connection.
@@ -70,7 +71,7 @@ pub enum HandshakeFailure {
     /// Invalid flag byte (wire.md 2.3).
     #[error(transparent)]
     Flag(FlagError),
-    /// The passwords differ, or only one end has one; certain or probable.
+    /// The passwords certainly or probably differ, or only one end has a password.
     #[error(
         "{cause}: the peer at {remote} {theirs} (WEAVE_PASSWORD or --password must be the same on all hosts)"
     )]
@@ -90,19 +91,19 @@ pub enum HandshakeFailure {
     /// Invalid features (wire.md 2.5).
     #[error(transparent)]
     Features(#[from] FeaturesError),
-    /// The remote has refused this host. `records` prove a revocation, or admit an expired host
-    /// again.
+    /// The remote has refused this host. `records` contains either the proof that this host was
+    /// revoked, or a new admission that replaces its expired one.
     #[error("the host at {remote} refuses: {why}")]
     Refused {
         remote: SocketAddr,
         why: AdmissionRefusal,
         records: Vec<String>,
     },
-    /// This host has refused the remote's key. The records are those that it has shown, and the
-    /// recovery key has signed.
+    /// This host has refused the remote's key. The last field contains the roster records that the
+    /// remote presented and that are signed by the recovery key.
     #[error("the host at {0} {text}", text = if *.1 == AdmissionRefusal::Revoked { "was revoked" } else { "is not a member of this cluster" })]
     Unwelcome(SocketAddr, AdmissionRefusal, Vec<String>),
-    /// The remote does not have the key that a token names.
+    /// The remote's key is not the one that the join token names as its issuer.
     #[error("the host at {0} is not the one that issued the token, so the secret was not sent")]
     Impostor(SocketAddr),
     /// Invalid first message inside TLS (wire.md 13.3).
@@ -136,10 +137,10 @@ pub struct EstablishedConnection {
     pub local: SocketAddr,
     /// Remote address; IPv4 addresses are never IPv4-mapped.
     pub remote: SocketAddr,
-    /// Session key if the messages are encrypted. They are whenever there is a password, also
-    /// between peers that trust each other.
+    /// Session key, if the messages are encrypted. Messages are always encrypted when there is a
+    /// password, even between peers that trust each other.
     pub session: Option<SessionKey>,
-    /// Proofs of a connection that was made with a password.
+    /// Proofs that are bound to this session, if the connection was authenticated with a password.
     pub proofs: Option<PasswordProofs>,
     /// Key of the remote and the admissions that it has presented, on a connection that was made
     /// with host keys.
@@ -166,7 +167,7 @@ pub enum HandshakeOutcome {
 }
 
 impl EstablishedConnection {
-    /// Sets a stream up. The first read ends after `timeout`.
+    /// Wraps a new stream. The first read fails if it takes longer than `timeout`.
     pub(crate) fn new(
         stream: impl Into<ByteStream>,
         timeout: Duration,
@@ -256,9 +257,9 @@ pub async fn perform_handshake(
         .await
 }
 
-/// Like [`perform_handshake`], for a host that may have a key, and with it version 3 of the
-/// protocol (wire.md 13.3). `password` is the one to use, and `previous` an older one that a
-/// dialling peer may use instead. `node_key` is the key of a Kubernetes node.
+/// Like `perform_handshake`, but also offers protocol version 3 (TLS) if this host has a key
+/// (wire.md 13.3). `password` is the current password, and `previous` is an older one that a
+/// dialling peer may still use. `node_key` is this host's key if it is a Kubernetes node.
 ///
 /// # Errors
 /// As [`perform_handshake`], and if either end refuses the other's key.
@@ -310,7 +311,7 @@ pub(crate) struct HandshakeParameters<'a> {
     pub(crate) secret: Option<(KeyPair, &'a Password)>,
     /// Previous password, which the dialling peer may still use.
     pub(crate) previous: Option<&'a Password>,
-    /// Key of a Kubernetes node, which its features prove.
+    /// Key of a Kubernetes node. The features message includes a proof that this host has the key.
     pub(crate) node_key: Option<&'a SecretKey>,
     pub(crate) direction: Direction,
     pub(crate) header_timeout: Duration,
@@ -391,37 +392,27 @@ impl<'a> HandshakeParameters<'a> {
         let remote = link.remote;
         let EstablishedConnection { reader, writer, .. } = link;
 
-        let kind = match self.secret {
-            Some(_) => ErrorKind::PeerHasNoPassword,
-            None => ErrorKind::PeerNeedsPassword,
-        };
-        let differs = |cause: &dyn ToString, theirs| HandshakeFailure::Password {
-            kind,
-            cause: cause.to_string(),
-            remote,
-            theirs,
-        };
-        // Weave Net resets the connection after reading a different flag, before it sends its own.
-        let likely = match self.secret {
-            Some(_) => "probably has no password, but this host has one",
-            None => "probably has a password, but this host has none",
-        };
-        let ended = |error: TransportError| match error {
-            TransportError::Ended(cause) => differs(&cause, likely),
-            other => other.into(),
-        };
-
         let flag_and_key = match &self.secret {
             None => vec![FLAG_PLAIN],
             Some((pair, _)) => [[FLAG_ENCRYPTED].as_slice(), &pair.public()].concat(),
         };
-        writer.write(&flag_and_key).await.map_err(ended)?;
-        let [flag] = reader.peek_in_time().await.map_err(ended)?;
+        writer
+            .write(&flag_and_key)
+            .await
+            .map_err(|error| self.flag_exchange_failure(remote, error))?;
+        let [flag] = reader
+            .peek_in_time()
+            .await
+            .map_err(|error| self.flag_exchange_failure(remote, error))?;
         reader.buffer.clear();
 
         check_flag(flag, self.secret.is_some()).map_err(|error| match error {
-            FlagError::Plain => differs(&error, "has no password, but this host has one"),
-            FlagError::Encrypted => differs(&error, "has a password, but this host has none"),
+            FlagError::Plain => {
+                self.one_sided_password(remote, &error, "has no password, but this host has one")
+            }
+            FlagError::Encrypted => {
+                self.one_sided_password(remote, &error, "has a password, but this host has none")
+            }
             FlagError::Bad(_) => HandshakeFailure::Flag(error),
         })?;
 
@@ -440,9 +431,9 @@ impl<'a> HandshakeParameters<'a> {
         let mut password = *password;
         if let Some(previous) = self.previous {
             let other = derive(previous)?;
-            // The first encrypted message shows which password the dialling peer uses. That peer
-            // sends it without waiting for this one, so there is no deadlock. If nothing arrives,
-            // the exchange of features reports the reason.
+            // The first encrypted message shows which password the dialling peer uses. Waiting for it
+            // can't deadlock, because that peer sends first. If nothing arrives, the exchange of features
+            // reports the reason.
             let opener = TcpCipher::new(&other, !self.is_outbound());
             if reader.can_decrypt_next(MAX_FEATURES, opener).await == Ok(true) {
                 session = other;
@@ -454,6 +445,58 @@ impl<'a> HandshakeParameters<'a> {
         reader.opener = Some(TcpCipher::new(&session, !self.is_outbound()));
         let proofs = PasswordProofs::new(&session, self.is_outbound(), password);
         Ok(Some((session, proofs)))
+    }
+
+    /// Builds the error for a connection on which only one end has a password.
+    fn one_sided_password(
+        &self,
+        remote: SocketAddr,
+        cause: &dyn ToString,
+        theirs: &'static str,
+    ) -> HandshakeFailure {
+        let kind = match self.secret {
+            Some(_) => ErrorKind::PeerHasNoPassword,
+            None => ErrorKind::PeerNeedsPassword,
+        };
+        HandshakeFailure::Password {
+            kind,
+            cause: cause.to_string(),
+            remote,
+            theirs,
+        }
+    }
+
+    /// Interprets an error during the exchange of encryption flags. When Weave Net reads a flag that
+    /// differs from its own, it resets the connection without replying. So a closed connection
+    /// probably means that only one end has a password.
+    fn flag_exchange_failure(&self, remote: SocketAddr, error: TransportError) -> HandshakeFailure {
+        let likely = match self.secret {
+            Some(_) => "probably has no password, but this host has one",
+            None => "probably has a password, but this host has none",
+        };
+        match error {
+            TransportError::Ended(cause) => self.one_sided_password(remote, &cause, likely),
+            other => other.into(),
+        }
+    }
+
+    /// Interprets an error during the exchange of features, which may be due to a wrong password.
+    fn feature_exchange_failure(
+        &self,
+        remote: SocketAddr,
+        error: TransportError,
+    ) -> HandshakeFailure {
+        let theirs = match &error {
+            TransportError::Undecryptable(_) => "has another password",
+            TransportError::Ended(_) if self.secret.is_some() => "probably has another password",
+            _ => return error.into(),
+        };
+        HandshakeFailure::Password {
+            kind: ErrorKind::WrongPassword,
+            cause: error.to_string(),
+            remote,
+            theirs,
+        }
     }
 
     /// Exchanges the first messages, which also reveal whether the passwords are equal.
@@ -469,25 +512,11 @@ impl<'a> HandshakeParameters<'a> {
         }
 
         let EstablishedConnection { reader, writer, .. } = link;
-        let differs = |error: TransportError| {
-            let theirs = match &error {
-                TransportError::Undecryptable(_) => "has another password",
-                TransportError::Ended(_) if self.secret.is_some() => {
-                    "probably has another password"
-                }
-                _ => return error.into(),
-            };
-            HandshakeFailure::Password {
-                kind: ErrorKind::WrongPassword,
-                cause: error.to_string(),
-                remote,
-                theirs,
-            }
-        };
+        let differs = |error| self.feature_exchange_failure(remote, error);
 
-        // Every encrypted message lets its receiver test passwords offline, so the listener sends
-        // none before the remote has proved that it knows the password. The dialling peer does not
-        // wait, and neither does Weave Net's.
+        // Any encrypted message lets its receiver guess passwords offline, so the listener sends none
+        // until the remote has proved that it knows the password. The dialling peer always sends first,
+        // as it does in Weave Net.
         let waits = self.secret.is_some() && !self.is_outbound();
         let ours = ours.encode();
         if !waits {
@@ -513,7 +542,7 @@ impl<'a> HandshakeParameters<'a> {
     }
 }
 
-/// Returns the version of the protocol.
+/// Exchanges the protocol headers, and returns the version that both ends will speak.
 pub(crate) async fn exchange_headers(
     link: &mut EstablishedConnection,
     versions: RangeInclusive<u8>,

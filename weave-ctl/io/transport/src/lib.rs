@@ -1,6 +1,9 @@
 //! TCP control connection: handshake, then length-prefixed messages (wire.md 2.1 to 2.6).
 //!
-//! Error texts equal those of Weave Net, because `weave status connections` shows them.
+//! `dial` and `listen` open the sockets, and `negotiate` performs the handshake. The resulting
+//! `EstablishedConnection` has a `Reader` and a `Writer`, which frame and encrypt the messages.
+//!
+//! Error texts match those of Weave Net, because `weave status connections` shows them.
 #![cfg_attr(not(test), forbid(unsafe_code))]
 
 mod budget;
@@ -89,7 +92,7 @@ impl TransportError {
 
 /// Receiving half of a connection.
 pub struct Reader {
-    /// TCP, or TLS over it.
+    /// Receiving half of the underlying stream, which may be wrapped in TLS.
     half: Box<dyn AsyncRead + Send + Sync + Unpin>,
     /// Socket that `half` owns; `None` over UDP.
     socket: Option<RawFd>,
@@ -137,7 +140,7 @@ impl Reader {
     /// Delays TCP's keepalive probes until a heartbeat of a weave peer is overdue.
     pub fn rely_on_heartbeats(&self) {
         if let Some(socket) = &self.socket {
-            // After a failure the probes stay more frequent, which costs only traffic.
+            // Ignore a failure: the probes then stay more frequent, which only costs some traffic.
             let _ = socket::delay_probes(socket);
         }
     }
@@ -241,8 +244,8 @@ impl Reader {
                 .unless_reclaimed(half.read_buf(&mut self.buffer));
             match read.await.map_err(io::Error::other)? {
                 Ok(0) => return Ok(false),
-                // TLS reports this error when the TCP stream ends. Messages have a length, so none
-                // can be cut off unnoticed.
+                // TLS reports this error when the TCP stream ends. Treat it as a normal end of stream:
+                // messages are length-prefixed, so a truncated one is still detected.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
                 other => drop(other?),
             }
@@ -254,7 +257,7 @@ impl Reader {
 /// Size of the length prefix, in bytes.
 const LENGTH: usize = 4;
 
-/// Decrypts a message in place, behind its length and tag.
+/// Decrypts a message in place. `bytes` starts with the length prefix and the authentication tag.
 fn open(opener: &mut TcpCipher, bytes: &mut [u8]) -> Result<(), Undecryptable> {
     let sealed = bytes
         .get_mut(LENGTH..)

@@ -1,5 +1,5 @@
-//! Sockets of the control connection: dialling, listening, options, and error texts in Go's wording
-//! (wire.md 2.1).
+//! Dials, listens on and configures the sockets of control connections (wire.md 2.1). Error texts
+//! imitate those of Go, so that they match the output of Weave Net, which is written in Go.
 
 use std::io;
 use std::mem::offset_of;
@@ -19,7 +19,7 @@ pub use weave_types::socket_address::canonical;
 /// Timeout of a connection attempt. Weave Net waits for the kernel's timeout, some minutes (wire.md
 /// 12.6).
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout of a brief attempt. The kernel would repeat the SYN after a second.
+/// Timeout of a brief attempt. It ends just before the kernel would retransmit the SYN.
 const BRIEF_TIMEOUT: Duration = Duration::from_millis(900);
 /// Maximum time that sent data or keepalive probes may stay unacknowledged. Detects a dead or
 /// unreachable host long before the limit of 60 s without a message (wire.md 12.5). The remote's
@@ -36,8 +36,8 @@ pub(crate) const PROBE_AFTER: Duration = Duration::from_secs(4);
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 const BACKLOG: i32 = 1024;
 
-/// Shortest round trip of the last minutes (`TCP_INFO`); `None` before the first measurement. The
-/// kernel's average would mostly show the other end's delayed acknowledgements.
+/// Returns the shortest recent round-trip time from `TCP_INFO`, or `None` before the first
+/// measurement. The kernel's average is not used, as delayed acknowledgements inflate it.
 pub(crate) fn round_trip(socket: &impl AsRawFd) -> Option<Duration> {
     let average = sockopt::tcp_info(socket, offset_of!(libc::tcp_info, tcpi_rtt)).ok()?;
     let shortest = sockopt::tcp_info(socket, offset_of!(libc::tcp_info, tcpi_min_rtt)).ok()?;
@@ -91,7 +91,7 @@ pub async fn dial_with(
     }
 }
 
-/// Listens on `host`, or on all IPv4 and IPv6 addresses; on IPv4 only if the kernel lacks IPv6.
+/// Listens on `host`, or else on all IPv4 and IPv6 addresses (only IPv4 if the kernel has no IPv6).
 /// Port 0 selects a free port. Must be called within a tokio runtime. Pass the addresses of
 /// accepted connections to [`canonical`].
 ///
@@ -152,16 +152,16 @@ pub(crate) fn configure(stream: &TcpStream) -> io::Result<()> {
     socket.set_tcp_user_timeout(Some(USER_TIMEOUT))
 }
 
-/// Makes the first keepalive probe wait until a heartbeat is a second late. The kernel gives up
-/// when the next probe is due, as [`USER_TIMEOUT`] has passed by then, so that interval leaves time
-/// for retransmissions of the heartbeat.
+/// Postpones the first keepalive probe until a heartbeat is one second late. By the time the second
+/// probe is due, `USER_TIMEOUT` has passed and the kernel closes the connection. The interval
+/// between the probes is therefore long, to leave time for the heartbeat to be retransmitted.
 pub(crate) fn delay_probes(socket: &impl AsRawFd) -> io::Result<()> {
     let turn = TURN.as_secs() as i32;
     sockopt::set(socket, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, turn - 1)?;
     sockopt::set(socket, libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, turn + 1)
 }
 
-/// Cause of an error in Go's wording, which is the C library's in lower case.
+/// Describes an error as Go does: the C library's message in lower case.
 pub(crate) fn reason(error: &io::Error) -> String {
     match error.raw_os_error() {
         Some(code) => Errno::from_raw(code).desc().to_lowercase(),
@@ -189,16 +189,18 @@ mod tests {
 
     #[tokio::test]
     async fn a_refused_connection_reports_both_addresses() {
-        // A bound socket that does not listen keeps the port from other processes.
+        // Bind without listening: connections are refused, and no other process can take the port.
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = socket.local_addr().unwrap();
+
         let error = dial(address, None).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
         assert_eq!(
             error.to_string(),
             format!("dial tcp :0->{address}: connect: connection refused")
         );
+
         let error = dial(address, Some("127.0.0.2".parse().unwrap()))
             .await
             .unwrap_err();
@@ -213,6 +215,7 @@ mod tests {
         let listener = listen(None, 0).unwrap();
         let port = listener.local_addr().unwrap().port();
         let local = "127.0.0.3".parse().unwrap();
+
         let _stream = dial(SocketAddr::from(([127, 0, 0, 1], port)), Some(local))
             .await
             .unwrap();
@@ -225,6 +228,7 @@ mod tests {
             let _stream = dial(v6, None).await.unwrap();
             assert_eq!(canonical(listener.accept().await.unwrap().1).ip(), v6.ip());
         }
+
         assert_eq!(
             listen(None, port).unwrap_err().kind(),
             io::ErrorKind::AddrInUse

@@ -13,7 +13,8 @@ use weave_mesh::handshake::{HEADER, STREAM, header};
 /// Maximum number of bytes that wait in the kernel without having been sent.
 const MAX_UNSENT: i32 = 32 << 10;
 
-/// Connection for frames, after its ticket has been presented.
+/// TCP connection that carries data frames. The dialling end has already sent the ticket that
+/// identifies the connection to the listener.
 pub struct Stream {
     /// Receiving half of the connection.
     pub reader: Box<dyn AsyncRead + Send + Sync + Unpin>,

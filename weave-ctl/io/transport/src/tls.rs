@@ -1,5 +1,8 @@
 //! Protocol version 3: TLS 1.3 with raw public keys (RFC 7250), and the messages by which hosts
 //! then show that they are members, or ask to join (wire.md 13.3, 13.4).
+//!
+//! Each end first sends a `Hello`. `authenticate` runs this exchange between hosts of a cluster,
+//! and `IssuerConnection` runs it for a new host that joins with a token.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,12 +31,13 @@ const EXPORTER: &[u8] = b"EXPORTER-weave-overlays";
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Hello {
-    /// The sender is a member, by these admissions. Revocations that the recovery key has signed
-    /// follow them.
+    /// The sender claims to be a member. The list contains the admission records that prove this,
+    /// followed by any revocations that the recovery key has signed.
     Member(Vec<String>),
     /// The dialling host wants to join, with the secret of a token.
     Join(Hex<16>, Applicant),
-    /// Answer to `Join`, and to `Member` of an expired host that is admitted again.
+    /// Admits the receiver. This answers `Join`, or a `Member` message whose admission has expired and
+    /// is being renewed.
     Joined(Vec<String>),
     /// The sender refuses the receiver. The records prove a revocation.
     Refused(AdmissionRefusal, Vec<String>),
@@ -53,7 +57,7 @@ pub fn join_answer(result: Result<Vec<String>, AdmissionRefusal>) -> Vec<u8> {
     hello.encode()
 }
 
-/// Derives the key of the overlays.
+/// Derives the session key for the overlays (sleeve and ESP) from the TLS session.
 fn export_key<Side>(tls: &ConnectionCommon<Side>) -> Result<SessionKey, Error> {
     with_wiped_stack(|| {
         tls.export_keying_material([0; 32], EXPORTER, None)
@@ -151,14 +155,8 @@ pub(crate) async fn authenticate(
     let role = roster.hosts().get(&key).map(|host| host.role);
 
     let verdict = if role == Some(HostRole::Revoked) {
-        // The revocation may be void, so accept from this remote only the records that the recovery
-        // key has signed.
-        if direction == Direction::Inbound
-            && let Ok(Hello::Member(lines)) = receive(reader, MAX_FEATURES).await
-        {
-            root_revocations = lines;
-            root_revocations
-                .retain(|line| SignaturePurpose::Roster.signer(line) == Some(roster.root()));
+        if direction == Direction::Inbound {
+            root_revocations = receive_root_revocations(reader, roster).await;
         }
         Err(AdmissionRefusal::Revoked)
     } else {
@@ -167,7 +165,8 @@ pub(crate) async fn authenticate(
         }
         match receive(reader, if is_known { MAX_BODY } else { MAX_FEATURES }).await? {
             Hello::Member(chain) => match roster.check(key, &chain) {
-                // The admission that this host has signed stands for the token.
+                // If this host signed the expired admission, treat the remote as an applicant: the old
+                // admission takes the place of a join token.
                 Err(AdmissionRefusal::Expired)
                     if direction == Direction::Inbound
                         && let Some((lease_server, token, host)) =
@@ -210,13 +209,37 @@ pub(crate) async fn authenticate(
             Ok(RemoteRole::Member(key, chain))
         }
         Err(why) => {
-            // Ignore a failure to send, as the refusal is the error to report.
-            let proof = roster.proof_of_revocation(key).map(|proof| proof.lines);
-            let _ = send(writer, &Hello::Refused(why, proof.unwrap_or_default())).await;
-            link.close_gracefully().await;
+            refuse(link, roster, key, why).await;
             Err(HandshakeFailure::Unwelcome(remote, why, root_revocations))
         }
     }
+}
+
+/// Reads the `Hello` of a revoked host, and returns only the records that the recovery key has
+/// signed. Those can be trusted whoever sends them, and may show that the revocation is void.
+async fn receive_root_revocations(reader: &mut Reader, roster: &Roster) -> Vec<String> {
+    let Ok(Hello::Member(mut lines)) = receive(reader, MAX_FEATURES).await else {
+        return Vec::new();
+    };
+    lines.retain(|line| SignaturePurpose::Roster.signer(line) == Some(roster.root()));
+    lines
+}
+
+/// Tells the remote why it is refused, with the proof if it was revoked, and closes the connection.
+async fn refuse(
+    link: &mut EstablishedConnection,
+    roster: &Roster,
+    key: PublicKey,
+    why: AdmissionRefusal,
+) {
+    let proof = roster.proof_of_revocation(key).map(|proof| proof.lines);
+    // Ignore a failure to send, as the refusal is the error to report.
+    let _ = send(
+        &mut link.writer,
+        &Hello::Refused(why, proof.unwrap_or_default()),
+    )
+    .await;
+    link.close_gracefully().await;
 }
 
 /// Connection to the issuer of a token, which has proved its key.
@@ -226,8 +249,8 @@ impl IssuerConnection {
     /// Checks that the host at the other end has issued the token. Nothing secret is sent.
     ///
     /// # Errors
-    /// [`HandshakeFailure::Impostor`] if the host is not the issuer. Also fails if the connection
-    /// or the handshake does.
+    /// [`HandshakeFailure::Impostor`] if the host is not the issuer. Other errors if the connection
+    /// or the handshake fails.
     pub async fn meet(
         stream: tokio::net::TcpStream,
         token: &JoinToken,

@@ -47,8 +47,8 @@ pub fn replace(path: &Path, content: impl AsRef<[u8]>) -> io::Result<()> {
 }
 
 /// Like [`replace`], for a file that only its owner may read and that must survive a power failure.
-/// Creates the directory. A file that has this content already is left alone, so that a full or
-/// read-only disk is no error then.
+/// Creates the directory if necessary. If the file already has this content, nothing is written, so
+/// the call succeeds even on a full or read-only disk.
 ///
 /// # Errors
 /// Fails if the file cannot be written; the old file then remains.

@@ -1,4 +1,4 @@
-//! Socket options without a wrapper in the libraries used.
+//! Socket options for which weave's dependencies offer no safe wrapper.
 
 use std::io;
 use std::net::IpAddr;
@@ -46,7 +46,7 @@ pub fn get(socket: &impl AsRawFd, level: i32, option: i32, value: &mut [u8]) -> 
 /// Returns the 32-bit field at an offset of a connection's `struct tcp_info`, in bytes.
 ///
 /// # Errors
-/// Returns the error of `getsockopt`, or `Unsupported` if the kernel lacks the field.
+/// Returns the error of `getsockopt`, or `Unsupported` if the kernel doesn't report the field.
 pub fn tcp_info(socket: &impl AsRawFd, offset: usize) -> io::Result<u32> {
     let mut info = [0; size_of::<libc::tcp_info>()];
     let length = get(socket, libc::IPPROTO_TCP, libc::TCP_INFO, &mut info)?;
@@ -65,9 +65,9 @@ pub fn set_freebind(socket: &impl AsRawFd) -> io::Result<()> {
 }
 
 /// Forbids the fragmentation of a UDP socket's packets if `df` ("don't fragment") is true, and
-/// permits it otherwise. With `df`, only the interface limits their length, and not what the kernel
-/// has learnt from ICMP errors, which anyone can forge. `local` is an address of the socket's
-/// family.
+/// permits it otherwise. With `df`, packets are only limited by the interface's MTU. The path MTU
+/// that the kernel learns from ICMP errors is ignored, because anyone can forge those. `local`
+/// selects the address family.
 ///
 /// # Errors
 /// Returns the error of `setsockopt`.

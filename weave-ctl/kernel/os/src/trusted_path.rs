@@ -13,7 +13,7 @@ use weave_types::paths::absolute;
 /// # Errors
 /// If the path leads nowhere. [`ErrorKind::PermissionDenied`] names the part that another user can change.
 pub fn check_trusted(path: &Path) -> io::Result<()> {
-    // This refuses a loop of symbolic links.
+    // Fail early on a loop of symbolic links, which `find_untrusted` would follow endlessly.
     path.metadata()?;
     let Some(part) = find_untrusted(absolute(path).components().as_path())? else {
         return Ok(());
@@ -55,8 +55,8 @@ pub fn find_untrusted(path: &Path) -> io::Result<Option<PathBuf>> {
 fn is_protected(metadata: &Metadata) -> bool {
     let mode = metadata.mode();
     let others_can_write = mode & 0o002 != 0 || (metadata.gid() != 0 && mode & 0o020 != 0);
-    // In a sticky directory such as /tmp, only the owner of an entry can replace it. The mode of a
-    // link has no meaning.
+    // Write permission for others is harmless in two cases: a sticky directory such as /tmp, where
+    // only an entry's owner can replace it, and a symbolic link, whose mode the kernel ignores.
     let is_sticky = metadata.is_dir() && mode & 0o1000 != 0;
     metadata.uid() == 0 && (!others_can_write || is_sticky || metadata.is_symlink())
 }

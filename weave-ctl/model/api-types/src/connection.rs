@@ -19,15 +19,15 @@ pub struct Connection {
     /// Whether this peer opened the connection.
     pub outbound: bool,
     pub state: State,
-    /// Description (table in cli.md 4.12), written by [`Connection::peer_info`] and
-    /// [`Connection::failed_info`].
+    /// Human-readable description of the connection, as produced by `Connection::peer_info` or
+    /// `Connection::failed_info` (cli.md 4.12).
     pub info: String,
     /// Attributes `name`, `mtu` and `encrypted`; absent for attempts.
     pub attrs: Option<BTreeMap<String, Value>>,
-    /// Extension: properties of the neighbour, once connected.
+    /// Properties of the neighbour, once it is connected. Weave Net's report has no such field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remote: Option<RemotePeerStatus>,
-    /// Extension: last error and next retry, after a failed attempt.
+    /// Last error and next retry, after a failed attempt. Weave Net's report has no such field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attempt: Option<ConnectionAttempt>,
 }
@@ -45,7 +45,7 @@ impl Connection {
         format!("{encryption}{overlay:<6} {peer}")
     }
 
-    /// Returns an attribute that is a text.
+    /// Returns the value of an attribute, if it is present and a string.
     #[must_use]
     pub fn attr(&self, name: &str) -> Option<&str> {
         self.attrs.as_ref()?.get(name)?.as_str()
@@ -63,7 +63,7 @@ impl Connection {
         self.overlay() == Some(OverlayInUse::Sleeve.as_str())
     }
 
-    /// Returns whether the peer's address is one of IPv6.
+    /// Returns whether the peer's address is an IPv6 address.
     #[must_use]
     pub fn is_over_ipv6(&self) -> bool {
         self.address.parse::<SocketAddrV6>().is_ok()
@@ -77,7 +77,7 @@ impl Connection {
             .is_some_and(|attrs| attrs.contains_key("encrypted"))
     }
 
-    /// Returns whether frames skip this host's stack.
+    /// Returns whether frames skip this host's network stack.
     #[must_use]
     pub fn bypasses_stack(&self) -> bool {
         self.attr(Transport::ATTRIBUTE) == Some(Transport::Bypass.as_str())
@@ -92,12 +92,12 @@ impl Connection {
     }
 }
 
-/// Way out of this host for frames on the fast path.
+/// How frames on the fast path leave this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
-    /// They skip the network stack.
+    /// Frames bypass the network stack.
     Bypass,
-    /// They pass through it.
+    /// Frames pass through the network stack.
     Stack,
 }
 
@@ -123,7 +123,7 @@ pub struct IndirectPeer {
     pub nick_name: String,
     /// Whether the hosts have a mesh connection over UDP.
     pub is_connected: bool,
-    /// `None` while the path is direct, or none works.
+    /// Host that relays the frames, or `None` if the path is direct or no path works.
     pub relay: Option<Relay>,
     /// Address of the direct path; `None` while frames are relayed, or no path works.
     pub address: Option<std::net::SocketAddr>,
@@ -141,13 +141,13 @@ pub struct IndirectPeer {
     pub round_trip_micros: Option<u64>,
     /// Whether frames are encrypted with a key that no relay has.
     pub is_end_to_end: bool,
-    /// Largest inner packet, in bytes, once the hosts have such a key.
+    /// Size of the largest inner packet, in bytes. Only known once the hosts share an end-to-end key.
     #[serde(rename = "MTU")]
     pub mtu: Option<u32>,
 }
 
 impl IndirectPeer {
-    /// Returns, for people, why frames do not take a direct fast path.
+    /// Returns a human-readable reason why frames don't take a direct fast path.
     #[must_use]
     pub fn explanation(&self) -> Option<String> {
         match (&self.failure, self.reason) {

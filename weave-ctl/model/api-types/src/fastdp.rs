@@ -44,7 +44,7 @@ pub struct FastDatapath {
     /// Number of packets by verdict. Names that start with `drop_` count dropped
     /// packets.
     pub counters: BTreeMap<String, u64>,
-    /// Latest source address that was refused to each container.
+    /// For each container, the most recent source address that it used without permission.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refusals: Vec<RefusedSource>,
 }

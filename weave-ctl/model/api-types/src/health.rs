@@ -1,5 +1,6 @@
-//! Report sections for `weave-ctl doctor`, an extension to Weave Net's report. Empty ones are
-//! omitted.
+//! Sections of the status report that describe the host's health: the daemon's process, its
+//! neighbours, repairs, dropped packets and address conflicts. `weave doctor` derives its findings
+//! from them. Weave Net's report has none of these sections, and empty ones are omitted.
 
 use std::collections::BTreeMap;
 
@@ -28,19 +29,21 @@ pub struct ProcessStatus {
     /// Reason why nothing can be saved, and the remedy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unsaved: Option<String>,
-    /// Whether the host has lost its data, and waits for the address ring.
+    /// Whether the host has lost its saved data, and is waiting for a peer to tell it how the address
+    /// range is divided.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_data_lost: bool,
-    /// What the host waits for, while it is on hold after a restore.
+    /// What the host is waiting for, while it is paused after a restore from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<RestoreProgress>,
     /// Number of open file descriptors.
     pub open_files: u64,
     /// Maximum number of open file descriptors.
     pub open_files_limit: u64,
-    /// Maximum number of connections in the mesh; 0: unlimited.
+    /// Maximum number of connections in the mesh, or 0 for no limit.
     pub connection_limit: u64,
-    /// Features that the host currently refuses or lacks. The daemon keeps trying to use them.
+    /// Operations that currently fail on this host, or features that are missing. The daemon keeps
+    /// retrying them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
 }
@@ -108,14 +111,14 @@ pub struct RemotePeerStatus {
     /// Reason why no overlay works any more.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-    /// Host through which frames go, in spite of the connection.
+    /// Host that relays the frames, if they don't go directly even though there is a connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub relay: Option<crate::Relay>,
-    /// Address to which frames go, if its IP address is not that of the connection.
+    /// Address to which frames are sent, if it has a different IP address than the control connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path_address: Option<std::net::SocketAddr>,
-    /// Shortest recent round trip, in microseconds: over TCP, or of probes if frames take another
-    /// route.
+    /// Shortest recent round-trip time, in microseconds. It is measured on the TCP connection, or with
+    /// probes if frames take a different route.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round_trip_micros: Option<u64>,
     /// Traffic to and from the neighbour, by overlay.
@@ -183,17 +186,18 @@ pub struct RisingDrops {
 pub struct UnallowedAddress {
     /// Peer name of the host.
     pub host: String,
-    /// Source of a packet from that host, or destination of one for it.
+    /// Source address of a packet from that host, or destination address of a packet to it.
     pub address: std::net::IpAddr,
     /// Peer name of the host that owns the address.
     pub owner: Option<String>,
-    /// Whether the address is the gateway of a named network, which no grant makes usable.
+    /// Whether the address is the gateway of a named network. No grant can allow the use of a gateway.
     #[serde(default)]
     pub is_gateway: bool,
     pub seconds_ago: u64,
 }
 
-/// Container or network that is not as its user expects, with a text for people.
+/// Problem with a container or network that the user should know about. Unless a variant says
+/// otherwise, its string is a human-readable description.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Notice {
     /// A service, name or exposed subnet was lost with the saved data.
@@ -209,34 +213,34 @@ pub enum Notice {
         /// The obstacle, and what to change.
         advice: String,
     },
-    /// The container with this name has had rules, and has lost its last weave interface.
+    /// The container with this name had policy rules, and has lost its last weave interface.
     CutOff(String),
     /// The container with this name is on one of Docker's weave networks, but has no interface
     /// there.
     InterfaceLost(String),
-    /// Containers run without a function that weave could not provide.
+    /// Some containers are running without a feature that weave failed to provide.
     #[serde(rename_all = "PascalCase")]
     Degraded {
         /// Names of the containers.
         containers: Vec<String>,
-        /// What happens without the function.
+        /// What happens without the feature.
         effect: String,
-        /// Why it is missing.
+        /// Why the feature is missing.
         reason: String,
         /// What the user can do.
         advice: String,
     },
-    /// Docker's network `weave` is missing, or not as the options say.
+    /// Docker's network `weave` is missing, or doesn't match the configuration.
     DockerNetwork(String),
-    /// Another network of Docker has to be created anew.
+    /// A Docker network other than `weave` is faulty, and must be recreated.
     FaultyNetwork(String),
-    /// Bridge networks of Docker have the names of named networks.
+    /// Some of Docker's local bridge networks have the same names as weave's named networks.
     LocalBridges(String),
     /// A subnet overlaps the default subnet.
     NotIsolated(String),
-    /// An internal network of Docker is a part of the default network.
+    /// A network that Docker marks as internal is part of weave's default network, so it isn't isolated.
     NotInternal(String),
-    /// The Docker API proxy has left a container alone, because it is on a network of Docker.
+    /// The Docker API proxy did not attach a container, because it is on one of Docker's own networks.
     PassedOver(String),
     /// Weave's own firewall rules drop the packets of a sender that may be a peer.
     PeerDropped(String),
@@ -272,10 +276,10 @@ pub struct PeerNameCollision {
     pub address: String,
     /// Time since the last contact, in seconds.
     pub seconds_ago: u64,
-    /// Reaction of the daemon, as a text for people.
+    /// Human-readable description of what the daemon is doing about the collision.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub outcome: String,
-    /// Whether one of the two hosts changes its name without help.
+    /// Whether one of the two hosts will rename itself automatically.
     #[serde(default)]
     pub resolves_itself: bool,
 }
@@ -290,7 +294,7 @@ pub struct IpamConflict {
     pub nickname: String,
     /// Reason, in the words of Weave Net (control.md 1.7, 1.8).
     pub text: String,
-    /// Remedy, as a text for people.
+    /// Human-readable advice on how to resolve the conflict.
     pub remedy: String,
     /// Whether the allocation ranges differ, which adopting a ring cannot resolve.
     #[serde(default)]
@@ -314,8 +318,8 @@ pub struct LostAddress {
     /// Shortened ID of the container on the other host; empty if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub their_ident: String,
-    /// Whether this host, being ephemeral, keeps the container disconnected instead of using the
-    /// address.
+    /// Whether the container is kept disconnected, so that it doesn't use the address. Only ephemeral
+    /// hosts do this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_disconnected: bool,
     /// Time since the detection, in seconds.

@@ -9,8 +9,8 @@ use crate::Report;
 use crate::v1::cluster::Grants;
 
 impl Report {
-    /// Returns the addresses at which this host reaches other hosts, or expects those that are
-    /// down.
+    /// Returns the IP addresses of all other hosts: the addresses in use for hosts that are reachable,
+    /// and the last known addresses for hosts that are down.
     #[must_use]
     pub fn peer_addresses(&self) -> BTreeSet<IpAddr> {
         let connected = self
@@ -61,9 +61,10 @@ pub struct Cluster {
     pub fingerprint: String,
     /// Public key of this host, in hexadecimal digits.
     pub key: String,
-    /// Whether only keys count. Until then the password does too.
+    /// Whether hosts must authenticate with a key. Until the cluster is locked, the password is also
+    /// accepted.
     pub locked: bool,
-    /// Reason why this host takes no part, with the remedy.
+    /// If this host is excluded from the cluster, the reason and the remedy.
     #[serde(rename = "ShutOut")]
     pub exclusion: Option<String>,
     /// Lease of this host, if it is ephemeral.
@@ -90,17 +91,18 @@ impl Cluster {
     }
 }
 
-/// Address, name or project of this host that lacks a grant, or is outside its scope.
+/// Address, name or project that other hosts refuse to accept from this host, because it needs a
+/// grant or is outside this host's scope.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct RefusedResource {
-    /// Command with which an admin allows it; `None` if nothing does.
+    /// Command with which an admin can allow the resource, or `None` if it can't be allowed.
     pub command: Option<String>,
     /// What is refused, such as `the name a.b.weave.local`.
     pub what: String,
-    /// DNS name without its final dot; `None` if something of containers is refused.
+    /// The refused DNS name without its final dot, or `None` if the refusal concerns containers.
     pub name: Option<String>,
-    /// Addresses of that name, or of those containers.
+    /// Addresses of the refused name or containers.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
 }
@@ -111,9 +113,9 @@ pub struct RefusedResource {
 pub struct LeaseStatus {
     /// Nickname of the admin that renews the lease.
     pub lease_server: String,
-    /// Absence after which the host is removed.
+    /// How long the host may be absent before the cluster removes it.
     pub absence_seconds: u64,
-    /// Time until the host's containers are disconnected; 0 while they are.
+    /// Time until the host's containers are disconnected, or 0 if they already are.
     pub seconds_left: u64,
 }
 
@@ -124,36 +126,36 @@ pub struct Host {
     pub nick_name: String,
     /// Peer name.
     pub name: String,
-    /// Public key in hexadecimal digits; empty if it is not enrolled.
+    /// Public key in hexadecimal digits; empty if the host is not enrolled.
     pub key: String,
     pub role: Role,
-    /// Key of the admin that renews its lease, if it is an ephemeral member.
+    /// Key of the admin that renews the host's lease, if the host is an ephemeral member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease_server: Option<String>,
-    /// Projects to which it is limited; empty for no limit.
+    /// Projects to which the host is limited; empty for no limit.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub projects: Vec<String>,
     #[serde(default, skip_serializing_if = "Grants::is_empty")]
     pub grants: Grants,
-    /// Addresses at which it has listened, the latest first.
+    /// Addresses at which the host has listened, the latest first.
     pub addresses: Vec<String>,
-    /// Time since it was reachable: 0 while it is, `None` if that is unknown.
+    /// Time since the host was last reachable: 0 if it is reachable now, and `None` if unknown.
     pub last_seen_seconds: Option<u64>,
 }
 
-/// Standing of a host in a cluster with host keys.
+/// Role of a host in a cluster with host keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// Member that may invite and revoke hosts.
     Admin,
     Member,
-    /// Member that the cluster removes when it has been absent.
+    /// Member that the cluster removes automatically once it has been absent for too long.
     Ephemeral,
     Revoked,
-    /// The admission of the host does not count, because its admin was revoked.
+    /// The host's admission is no longer valid, because the admin that admitted it was revoked.
     Void,
-    /// The host has only the password, while the cluster moves to host keys.
+    /// The cluster is moving from a password to host keys, and this host has no key yet.
     #[serde(rename = "not enrolled")]
     NotEnrolled,
 }

@@ -1,4 +1,5 @@
-//! Address allocation in the report.
+//! The report's section on IP address allocation. The *ring* records how the allocation range is
+//! divided among the peers. Fields marked "Extension" do not exist in Weave Net's report.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,8 +21,7 @@ pub struct Ipam {
     pub active_ips: u64,
     /// Subnet for requests that do not specify one, as CIDR.
     pub default_subnet: String,
-    /// Extension: prefix of the IPv6 addresses that the allocated addresses imply; absent for IPv4
-    /// only.
+    /// Extension: prefix from which containers' IPv6 addresses are derived, or `None` without IPv6.
     #[serde(
         rename = "IPv6Prefix",
         default,
@@ -49,7 +49,7 @@ pub struct Ipam {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending_seconds: Option<u64>,
     /// Extension: whether allocation is paused, because this host is ephemeral and has no lease, or
-    /// is on hold after a restore.
+    /// was restored from a backup and awaits confirmation.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub withheld: bool,
     /// Extension: whether a restore is the reason for `withheld`.
@@ -59,7 +59,7 @@ pub struct Ipam {
     /// daemon.
     #[serde(skip)]
     pub can_create_ring: bool,
-    /// Peer that has not yet confirmed that it has the addresses of this host, which is leaving.
+    /// While this host is leaving: the peer that inherits its addresses, until that peer confirms it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unconfirmed_heir: Option<String>,
     /// Extension: neighbours whose ring cannot be merged with this peer's.

@@ -1,7 +1,8 @@
-//! Status report of the daemon, with the keys and the key order of Weave Net's JSON (control.md
-//! 3.4).
+//! Types of the daemon's HTTP API. `Report` is the status report, whose JSON has the same keys and
+//! key order as Weave Net's (control.md 3.4). The `v1` module defines the requests, responses and
+//! errors of weave's own API.
 //!
-//! Fields marked "extension" do not exist in Weave Net's report.
+//! Report fields marked "Extension" do not exist in Weave Net's report.
 #![forbid(unsafe_code)]
 
 mod connection;
@@ -91,7 +92,7 @@ pub struct Report {
     /// to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unallowed: Vec<UnallowedAddress>,
-    /// Extension: containers and networks that are not as their user expects.
+    /// Extension: problems with containers and networks that the user should know about.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub notices: BTreeSet<Notice>,
     /// Extension: process of the daemon.
@@ -220,8 +221,8 @@ pub struct Router {
     /// Learned MAC addresses.
     #[serde(rename = "MACs", with = "nullable")]
     pub macs: Vec<Mac>,
-    /// Extension: targets whose names cannot be resolved, with the reason; `null` before the first
-    /// DNS reply.
+    /// Extension: targets whose names are unresolved, each with the reason. The reason is `null` until
+    /// the first DNS reply arrives.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unresolved: BTreeMap<String, Option<String>>,
     /// Extension: reason why this peer has changed its name.
@@ -239,8 +240,8 @@ pub struct Router {
     /// Extension: peers that are reachable without a TCP connection, and not idle.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub indirect_peers: Vec<IndirectPeer>,
-    /// Extension: names of the reachable peers of a partial mesh that get a path at their next
-    /// packet.
+    /// Extension: names of reachable peers to which no path has been set up. In a large cluster, paths
+    /// are only set up when the first packet is sent.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub idle_peers: BTreeSet<String>,
     /// Extension: all paths to each weave peer, as at `/v1/paths`.
@@ -250,8 +251,7 @@ pub struct Router {
     /// them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub translated_addresses: Vec<std::net::SocketAddr>,
-    /// Extension: public addresses beyond NAT at which neighbours have dialled this host, or see
-    /// it.
+    /// Extension: public addresses of this host's NAT, at which neighbours have dialled or seen it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub public_addresses: Vec<std::net::SocketAddr>,
 }
@@ -299,7 +299,7 @@ pub struct Peer {
     pub connections: Vec<PeerConnection>,
 }
 
-/// Connection, as reported by the peer in whose list it is.
+/// One entry in a peer's list of connections, as that peer reports it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PeerConnection {
@@ -349,7 +349,7 @@ pub struct Mac {
     pub last_seen: String,
 }
 
-/// WeaveDNS.
+/// State of WeaveDNS, the DNS server that resolves the names of containers.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Dns {
@@ -366,8 +366,8 @@ pub struct Dns {
     /// All entries, including deleted ones.
     #[serde(with = "nullable")]
     pub entries: Vec<DnsEntry>,
-    /// Number of live entries of this peer. Set only for the metrics, for which `entries` is left
-    /// empty.
+    /// Number of this peer's live entries. It is only set in reports made for the metrics, which leave
+    /// `entries` empty.
     #[serde(skip)]
     pub own_live: Option<usize>,
     /// Extension: number of queries since the start, by result.
@@ -376,7 +376,8 @@ pub struct Dns {
     /// Extension: addresses of the server's sockets on the host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sockets: Vec<std::net::SocketAddrV4>,
-    /// Extension: addresses for containers at which another program has port 53.
+    /// Extension: addresses at which WeaveDNS should serve containers, but where another program
+    /// already occupies port 53.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub taken: Vec<std::net::Ipv4Addr>,
 }
@@ -423,8 +424,8 @@ impl Report {
     }
 }
 
-/// Escapes `<`, `>`, `&` and line separators as Weave Net does. These characters occur only inside
-/// JSON strings.
+/// Escapes `<`, `>`, `&` and line separators in JSON, as Weave Net does. Replacing them everywhere
+/// is safe, because they can only occur inside strings.
 pub fn escape_html(json: &str) -> String {
     let mut out = String::with_capacity(json.len());
 

@@ -71,7 +71,7 @@ impl From<NetworkStanding> for NetworkState {
 pub struct NamedNetwork {
     pub name: String,
     pub subnet: Cidr,
-    /// Whether the network has no exit.
+    /// Whether the network's containers are cut off from everything outside the network.
     pub internal: bool,
     pub state: NetworkState,
     /// Hosts that have to leave the network; empty while it is active.

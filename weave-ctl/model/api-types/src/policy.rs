@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub struct Policy {
     /// Number of documents with rules.
     pub documents: usize,
-    /// Number of those that are in audit mode.
+    /// Number of documents that are in audit mode.
     pub audited: usize,
     /// Reason why the kernel does not have the current rules.
     pub failure: Option<String>,
@@ -31,7 +31,7 @@ pub struct Policy {
 pub const TOO_LARGE: &str = "the container's traffic is denied, because its network policies need more entries than the \
                              kernel's maps have: use fewer ports, address blocks or peers";
 
-/// Container that network policy has closed.
+/// Container whose traffic is denied entirely, because its policy rules don't fit into the BPF maps.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ClosedContainer {
@@ -41,14 +41,14 @@ pub struct ClosedContainer {
     pub pod: Option<String>,
 }
 
-/// Container whose traffic with some hosts is denied, because they may take it for an earlier
-/// holder of its address.
+/// Container whose traffic with some hosts is denied, because those hosts may still confuse it with
+/// the container that had its address before.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Quarantine {
     /// Container, as `NAMESPACE/NAME`.
     pub container: String,
-    /// Peer names of the hosts that have yet to confirm it.
+    /// Peer names of the hosts that haven't yet confirmed that they know about the container.
     pub hosts: Vec<String>,
 }
 
@@ -60,10 +60,10 @@ pub struct PolicyUsage {
     pub restricted: usize,
     /// Number of entries in the map of rules.
     pub rule_entries: usize,
-    /// Number of live entries in the fullest of the containers' tables of flows, by which replies
-    /// are recognised.
+    /// Number of live entries in the fullest flow table. Each container has flow tables that track its
+    /// connections, so that replies are allowed.
     pub flows: usize,
-    /// Size of each table.
+    /// Capacity of each flow table.
     pub flow_capacity: u32,
     pub denied: Vec<DeniedPackets>,
     /// Blocked attempts to connect: protocol, destination port, and number of attempts.

@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 
 use crate::v1::services::ServiceKind;
 
-/// Address of the bridge (control.md 7.4).
+/// Address that this host has on the weave bridge (control.md 7.4).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct HostAddress {
@@ -22,7 +22,7 @@ pub struct HostAddress {
 }
 
 impl HostAddress {
-    /// Returns whether this is the address, with any prefix length.
+    /// Returns whether the address equals `ip`, ignoring the prefix length.
     #[must_use]
     pub fn is(&self, ip: IpAddr) -> bool {
         self.address.starts_with(&format!("{ip}/"))
@@ -68,7 +68,7 @@ pub struct TargetStatus {
 }
 
 impl TargetStatus {
-    /// Returns the name, followed by the IP address if the name is not one.
+    /// Returns the target's name, followed by its resolved IP address if the name is a host name.
     #[must_use]
     pub fn title(&self) -> String {
         match self

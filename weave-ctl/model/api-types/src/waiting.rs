@@ -1,4 +1,5 @@
-//! Reason why requests for addresses wait, for every way of attaching a container.
+//! Explains why a request for an IP address is still waiting. All container runtimes show the same
+//! explanation.
 
 use std::collections::BTreeSet;
 
@@ -20,8 +21,26 @@ pub struct AddressWait {
     pub needs_peer: bool,
 }
 
+impl AddressWait {
+    /// A wait that lasts until another host connects.
+    fn for_peer(reason: String) -> Self {
+        Self {
+            reason,
+            needs_peer: true,
+        }
+    }
+
+    /// A wait that can end without another host connecting.
+    fn for_now(reason: String) -> Self {
+        Self {
+            reason,
+            needs_peer: false,
+        }
+    }
+}
+
 impl Report {
-    /// Returns what this host waits for, if it is on hold after a restore.
+    /// Returns what this host waits for, if it is paused after a restore.
     #[must_use]
     pub fn restore(&self) -> Option<&RestoreProgress> {
         self.process.as_ref()?.restore.as_ref()
@@ -31,14 +50,14 @@ impl Report {
     /// request is waiting.
     #[must_use]
     pub fn address_wait(&self) -> AddressWait {
-        if let Some(hold) = self.restore() {
+        if let Some(restore) = self.restore() {
             return AddressWait {
-                reason: format!("{hold}; 'weave doctor' says what to do"),
+                reason: format!("{restore}; 'weave doctor' says what to do"),
                 needs_peer: true,
             };
         }
 
-        let (reason, needs_peer) = self.wait_reason();
+        let AddressWait { reason, needs_peer } = self.wait_reason();
         let failed = self
             .router
             .attempts()
@@ -50,28 +69,20 @@ impl Report {
 
         AddressWait {
             reason: format!("{reason}{failed}; 'weave doctor' says what to do"),
-            // Hosts that are connected may soon decide without the missing ones.
+            // If other hosts are connected, they may soon reach a decision without the missing ones.
             needs_peer: needs_peer && (is_withheld || self.router.peers.len() <= 1),
         }
     }
 
     /// Returns why the allocator has no address to give out, and whether it takes another host to
     /// change that.
-    fn wait_reason(&self) -> (String, bool) {
+    fn wait_reason(&self) -> AddressWait {
         let none = Ipam::default();
         let ipam = self.ipam.as_ref().unwrap_or(&none);
         let undivided = "the address range is not divided yet";
 
-        let names: BTreeSet<_> = ipam
-            .entries
-            .iter()
-            .filter(|entry| !entry.is_known_peer)
-            .map(|entry| match entry.nickname.as_str() {
-                "" => entry.peer.as_str(),
-                nickname => nickname,
-            })
-            .collect();
-        let unreachable = names.iter().copied().collect::<Vec<_>>().join(", ");
+        let unreachable_owners = unreachable_owners(ipam);
+        let unreachable = unreachable_owners.join(", ");
 
         let has_lost_data = self
             .process
@@ -93,38 +104,56 @@ impl Report {
             .and_then(|cluster| cluster.lease.as_ref());
         let lease_server = lease.map_or("its admin", |lease| &lease.lease_server);
 
-        let for_peer = |reason: String| (reason, true);
-        let for_now = |reason: String| (reason, false);
         match (vote, claim) {
-            _ if has_lost_data => for_peer(format!("this host has no address ring. {DATA_LOST}")),
-            _ if ipam.withheld => for_peer(format!(
+            _ if has_lost_data => {
+                AddressWait::for_peer(format!("this host has no address ring. {DATA_LOST}"))
+            }
+            _ if ipam.withheld => AddressWait::for_peer(format!(
                 "this ephemeral host has no lease from {lease_server}"
             )),
-            // The vote has no quorum until it begins.
-            (Some((0, _)), _) => for_peer(format!(
+            // The quorum is 0 until the vote has begun.
+            (Some((0, _)), _) => AddressWait::for_peer(format!(
                 "{undivided}: the vote on that waits for the other hosts"
             )),
-            (Some((quorum, known)), _) if known < quorum => for_peer(format!(
+            (Some((quorum, known)), _) if known < quorum => AddressWait::for_peer(format!(
                 "{undivided}: {quorum} hosts must agree on that, and only {known} can be reached"
             )),
-            (Some(_), _) => for_now("the hosts are dividing the address range".to_owned()),
-            _ if ipam.entries.is_empty() => {
-                for_peer(format!("{undivided}, or no peer has told this host how"))
+            (Some(_), _) => {
+                AddressWait::for_now("the hosts are dividing the address range".to_owned())
             }
-            _ if ipam.entries.iter().all(|entry| !entry.is_known_peer) => for_peer(format!(
-                "all addresses belong to hosts that cannot be reached: {unreachable}"
-            )),
-            (_, Some(claim)) if ipam.pending_allocates.is_empty() => for_now(format!(
+            _ if ipam.entries.is_empty() => {
+                AddressWait::for_peer(format!("{undivided}, or no peer has told this host how"))
+            }
+            _ if ipam.entries.iter().all(|entry| !entry.is_known_peer) => AddressWait::for_peer(
+                format!("all addresses belong to hosts that cannot be reached: {unreachable}"),
+            ),
+            (_, Some(claim)) if ipam.pending_allocates.is_empty() => AddressWait::for_now(format!(
                 "the host that owns {} has not handed it over",
                 claim.cidr.addr
             )),
             _ if ipam.pending_allocates.is_empty() => {
-                for_now("addresses are free, but another step is slow".to_owned())
+                AddressWait::for_now("addresses are free, but another step is slow".to_owned())
             }
-            _ if names.is_empty() => for_now("no address of the subnet is free".to_owned()),
-            _ => for_now(format!(
+            _ if unreachable_owners.is_empty() => {
+                AddressWait::for_now("no address of the subnet is free".to_owned())
+            }
+            _ => AddressWait::for_now(format!(
                 "no address of the subnet is free, except perhaps on hosts that cannot be reached: {unreachable}"
             )),
         }
     }
+}
+
+/// Returns the sorted names of the unreachable hosts that own parts of the allocation range.
+fn unreachable_owners(ipam: &Ipam) -> Vec<&str> {
+    let names: BTreeSet<_> = ipam
+        .entries
+        .iter()
+        .filter(|entry| !entry.is_known_peer)
+        .map(|entry| match entry.nickname.as_str() {
+            "" => entry.peer.as_str(),
+            nickname => nickname,
+        })
+        .collect();
+    names.into_iter().collect()
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Duration that is serialised in this syntax.
+/// Duration that is serialised in Go's syntax, such as `1m30s`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Interval(pub Duration);
@@ -101,7 +101,7 @@ fn parse(text: &str) -> Option<Duration> {
         rest = tail;
     }
 
-    // Go's maximum is 292 years.
+    // Reject what Go would reject: its durations are `i64` nanoseconds, at most 292 years.
     i64::try_from(sum).ok()?;
     Some(Duration::from_nanos(sum))
 }
@@ -133,6 +133,7 @@ mod tests {
                 "{text}"
             );
         }
+
         for bad in [
             "",
             "5",

@@ -1,4 +1,7 @@
 //! The configuration file: TOML without sections, whose keys are the names of the flags.
+//!
+//! `load` checks that only root can change the file, and parses it into a `Layer`. `template`
+//! generates an example file that documents every option.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -58,7 +61,7 @@ fn line_at(text: &str, offset: usize) -> usize {
 pub fn parse(text: &str, path: &Path) -> Result<Layer, Error> {
     let table = DeTable::parse(text).map_err(|error| {
         let line = error.span().map_or(0, |span| line_at(text, span.start));
-        // The parser's full message quotes the line, which may hold a misplaced secret.
+        // Use only the short message: the full one quotes the line, which may contain a secret.
         error_at(
             path,
             line,

@@ -1,4 +1,6 @@
-//! Values from one source, and the merging of sources.
+//! Configuration layers. A `Layer` contains the values that one source sets, such as the file, the
+//! environment or the command line, each with its `OptionOrigin`. `resolve` merges layers into the
+//! effective configuration.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,9 +21,9 @@ use crate::{Config, NO_PREFIX, VARIABLES, schema};
 #[serde(tag = "source", rename_all = "kebab-case")]
 pub enum OptionOrigin {
     Default,
-    /// `weave init`, or the host that issued this host's token.
+    /// Set by `weave init`, or received from the host that issued this host's join token.
     Cluster,
-    /// `line` counts from 1; 0 stands for the whole file.
+    /// The configuration file. `line` counts from 1, and 0 refers to the file as a whole.
     File {
         path: PathBuf,
         line: usize,
@@ -82,12 +84,12 @@ pub enum ConfigProblem {
         "a user other than root can change {0}, and would gain root access: run 'chown root' and 'chmod go-w' on it"
     )]
     Untrusted(PathBuf),
-    /// Saved values do not fit their options.
+    /// The values that were saved earlier are not valid for their options.
     #[error("the saved options are invalid: {0}")]
     Damaged(String),
 }
 
-/// A problem, and where it is.
+/// A configuration problem, together with the place where the faulty value was set.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{origin}: {problem}")]
 pub struct Error {
@@ -243,7 +245,7 @@ impl Layer {
             .join(" ")
     }
 
-    /// Converts the layer for the library, which keeps `name` as the origin of each value.
+    /// Converts the layer to a source for the `config` crate, tagging each value with the origin `name`.
     fn source(&self, name: String) -> Result<config::Config, config::ConfigError> {
         let mut builder = config::Config::builder();
         for (key, entry) in &self.entries {

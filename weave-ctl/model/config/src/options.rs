@@ -1,4 +1,5 @@
-//! Definition of all options. The comments on the fields are their help texts.
+//! Definition of all options, as the fields of `Config`. The doc comments on the fields are the help
+//! texts that users see. The constants list the options that get special treatment.
 #![allow(
     rustdoc::broken_intra_doc_links,
     reason = "help texts have square brackets"
@@ -27,7 +28,8 @@ pub const FIXED: [&str; 5] = [
     "name",
     "weave-bridge",
 ];
-/// Options that protect a host. Even a launch without `--resume` keeps them, until it gives another value.
+/// Security-relevant options. Their saved values are kept even by a launch without `--resume`,
+/// unless that launch sets them explicitly.
 pub const STICKY: [&str; 6] = [
     "allow-mcast",
     "host",

@@ -104,7 +104,7 @@ pub(crate) fn is_path(arg: &Arg) -> bool {
 pub(crate) fn values(matches: &ArgMatches) -> Map<String, Value> {
     match Config::from_arg_matches(matches).map(serde_json::to_value) {
         Ok(Ok(Value::Object(values))) => values,
-        // No option is required, and all texts are UTF-8.
+        // This can't happen, because no option is required and all values are valid UTF-8.
         _ => Map::new(),
     }
 }
@@ -139,7 +139,7 @@ pub(crate) fn parse(key: &str, texts: &[String]) -> Result<Value, ConfigProblem>
     }
 }
 
-/// Lists the values of an option with a fixed set of them, if that is what an error is about.
+/// If `error` is about an option with a fixed set of values, returns a hint that lists them.
 #[must_use]
 pub fn choices_hint(error: &clap::Error) -> Option<String> {
     let ContextValue::Strings(choices) = error.get(ContextKind::ValidValue)? else {

@@ -1,4 +1,7 @@
 //! IPv4 addresses as numbers, half-open address ranges, and CIDRs (control.md 1.2).
+//!
+//! `Range` and `Cidr` are IPv4-only, as address allocation is. `IpNetwork` is used wherever an
+//! address may be of either family.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -60,7 +63,7 @@ impl Range {
         let mut cidrs = Vec::new();
         let mut addr = self.start;
         while addr < self.end {
-            // Largest block that alignment and the remaining range allow.
+            // Take the largest block that is aligned at `addr` and fits into the rest of the range.
             let bits = addr.trailing_zeros().min((self.end - addr).ilog2());
             #[expect(clippy::cast_possible_truncation, reason = "at most 32")]
             let prefix_len = 32 - bits as u8;
@@ -239,7 +242,8 @@ pub fn network(text: &str) -> Option<IpNetwork> {
     IpNetwork::new(address.parse().ok()?, length).ok()
 }
 
-/// Returns the fewest networks that cover exactly a range, whose ends are of one family.
+/// Returns the smallest list of networks that covers exactly `range`. The list is empty if the ends
+/// of the range are of different address families.
 #[must_use]
 pub fn networks_in(range: &RangeInclusive<IpAddr>) -> Vec<IpNetwork> {
     let (mut first, last, width) = match (*range.start(), *range.end()) {

@@ -10,22 +10,21 @@ use crate::name::PeerName;
 /// Allowed addresses of all hosts, including this one. All prefixes are without host bits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AllowedAddresses {
-    /// Owner of each part of the allocation range, and of the IPv6 addresses that the part implies.
+    /// Owner of each part of the allocation range, and of the IPv6 addresses derived from that part.
     /// The prefixes are disjoint, and need not cover the range.
     pub owners: BTreeMap<IpNetwork, PeerName>,
-    /// Further prefixes that an admin has granted. Several hosts may have the same one, and it may
-    /// have an owner too. A grant that is wider than the allocation range is listed without that
-    /// range.
+    /// Additional prefixes that an admin has granted to hosts. A prefix may be granted to several hosts,
+    /// and may also have an owner. If a grant is wider than the allocation range, that range is cut out.
     pub grants: BTreeSet<(PeerName, IpNetwork)>,
     /// Broadcast addresses of the subnets that this host uses, or was granted.
     pub broadcasts: BTreeSet<Ipv4Addr>,
-    /// Prefixes of the named networks that are outside a host's scope, or external and not used by
-    /// it. It gets no floods with a source address in them.
+    /// For each host, the prefixes of named networks whose flooded frames must not be sent to it. These
+    /// are the networks outside the host's scope, and the external networks that it doesn't use.
     pub hidden: BTreeSet<(PeerName, IpNetwork)>,
 }
 
 impl AllowedAddresses {
-    /// Returns the host from whose part of the allocation range an address is.
+    /// Returns the host that owns the part of the allocation range that contains `address`.
     #[must_use]
     pub fn owner(&self, address: IpAddr) -> Option<PeerName> {
         let (prefix, owner) = self.owners.range(..=IpNetwork::from(address)).next_back()?;
@@ -55,7 +54,7 @@ impl AllowedAddresses {
             .collect()
     }
 
-    /// Returns whether floods from an address are kept from a host.
+    /// Returns whether flooded frames with this source address must not be sent to `host`.
     #[must_use]
     pub fn is_hidden(&self, host: PeerName, source: IpAddr) -> bool {
         prefixes_of(&self.hidden, host).any(|prefix| prefix.contains(source))
@@ -114,15 +113,21 @@ mod tests {
 
     #[test]
     fn a_host_has_its_own_addresses_and_its_grants() {
-        let [one, two] = [1, 2].map(|number| PeerName::from_u64(number).unwrap());
+        let [owner, grantee] = [1, 2].map(|number| PeerName::from_u64(number).unwrap());
         let range = prefix("10.32.0.0/12");
         let everything = without(prefix("0.0.0.0/0"), range);
         assert_eq!(everything.len(), 12);
+
         let allowed = AllowedAddresses {
-            owners: [(prefix("10.32.0.0/24"), one), (prefix("fd00::/120"), one)].into(),
-            grants: everything.into_iter().map(|part| (two, part)).collect(),
+            owners: [
+                (prefix("10.32.0.0/24"), owner),
+                (prefix("fd00::/120"), owner),
+            ]
+            .into(),
+            grants: everything.into_iter().map(|part| (grantee, part)).collect(),
             ..AllowedAddresses::default()
         };
+
         for (address, hosts) in [
             ("10.32.0.0", [true, false]),
             ("10.32.0.255", [true, false]),
@@ -132,7 +137,7 @@ mod tests {
             ("fd00::5", [true, false]),
             ("fd00::100", [false, false]),
         ] {
-            let found = [one, two].map(|host| allowed.allows(host, address.parse().unwrap()));
+            let found = [owner, grantee].map(|host| allowed.allows(host, address.parse().unwrap()));
             assert_eq!(found, hosts, "{address}");
         }
     }

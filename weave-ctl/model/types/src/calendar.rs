@@ -48,6 +48,7 @@ mod tests {
                 expected
             );
         }
+
         let time = UNIX_EPOCH + Duration::new(1_438_887_338, 246_910_357);
         assert_eq!(with_zone(time), "2015-08-06 18:55:38.246910357 +0000 UTC");
         assert_eq!(log_time(time), "2015/08/06 18:55:38.246910");

@@ -87,12 +87,12 @@ pub enum ErrorKind {
 #[error("{message}")]
 pub struct ConnectionError {
     pub kind: ErrorKind,
-    /// Only for display. Scripts expect Weave Net's wording (wire.md 2.7).
+    /// Text for display only. It keeps Weave Net's wording, because scripts parse it (wire.md 2.7).
     message: String,
 }
 
 impl ConnectionError {
-    /// Creates an error. Decisions depend on `kind`; `message` is for people.
+    /// Creates an error. Code should branch on `kind`, and only ever display `message`.
     pub fn new(kind: ErrorKind, message: impl fmt::Display) -> Self {
         Self {
             kind,
@@ -100,7 +100,7 @@ impl ConnectionError {
         }
     }
 
-    /// Returns an error that needs no advice of its own.
+    /// Creates an error of the kind `Other`, for failures that have no specific advice.
     pub fn other(message: impl fmt::Display) -> Self {
         Self::new(ErrorKind::Other, message)
     }

@@ -15,7 +15,7 @@ pub enum HeartbeatProblem {
     Unacknowledged,
     #[error("no heartbeats arrive any more")]
     Ceased,
-    /// Weave Net's slow heartbeats have ceased.
+    /// A Weave Net peer, which sends heartbeats less often, has stopped sending them.
     #[error("no heartbeat received for 60 s")]
     TimedOut,
 }
@@ -79,14 +79,14 @@ pub enum Fallback {
     MtuBelowWeaveNet { symptom: Box<Self>, mtu: u32 },
     #[error("{symptom}; the path carries packets of {mtu} bytes only")]
     MtuLimited { symptom: Box<Self>, mtu: u32 },
-    /// Code of a later version.
+    /// A code from a later version of weave, which this version doesn't know.
     #[error("reason unknown")]
     #[serde(other)]
     Unknown,
 }
 
 impl Fallback {
-    /// Returns the reason without what is known about the path's MTU.
+    /// Returns the underlying reason, stripped of any added information about the path's MTU.
     #[must_use]
     pub fn symptom(&self) -> &Self {
         match self {
@@ -97,7 +97,7 @@ impl Fallback {
         }
     }
 
-    /// Returns whether the fast path has not answered so far, as on any new connection.
+    /// Returns whether the fast path has simply not answered yet, which is normal for a new connection.
     #[must_use]
     pub fn is_initial(&self) -> bool {
         match self.symptom() {

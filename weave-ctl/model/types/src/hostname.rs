@@ -8,8 +8,8 @@ const MAX_LABEL: usize = 63;
 /// Maximum length of a name without its final dot, in bytes (RFC 1035, 2.3.4).
 const MAX_NAME: usize = 253;
 
-/// Name as a user has written it: labels of letters, digits, `-` and `_`, with an optional final
-/// dot. Docker permits `_` in the names of containers, although host names lack it (RFC 1123, 2.1).
+/// DNS name as a user has written it: labels of letters, digits, `-` and `_`, with an optional final
+/// dot. RFC 1123 forbids `_` in host names, but Docker permits it in container names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hostname(String);
 
@@ -83,6 +83,7 @@ mod tests {
     fn names_have_short_labels_of_plain_characters() {
         let longest = "a".repeat(63);
         let too_long = "a".repeat(64);
+
         for good in [
             "web_1",
             "-a-",
@@ -92,6 +93,7 @@ mod tests {
         ] {
             assert!(good.parse::<Hostname>().is_ok(), "{good}");
         }
+
         let many = [longest.as_str(); 4].join(".");
         for bad in [
             "", ".", "a..b", ".a", "a..", "a b", "*.a", "a\\.b", "é", &too_long, &many,

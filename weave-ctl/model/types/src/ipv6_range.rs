@@ -1,5 +1,6 @@
-//! IPv6 addresses of containers. Each IPv4 address of the allocation range implies one IPv6
-//! address, so that nobody has to allocate, gossip or store it (control.md 1.19).
+//! IPv6 addresses of containers. `Ipv6Range` derives one IPv6 address from each IPv4 address of the
+//! allocation range: the IPv4 address *implies* it. So IPv6 addresses never have to be allocated,
+//! gossiped or stored (control.md 1.19).
 //!
 //! ```text
 //! range 10.32.0.0/12, prefix fd77:6561:7665::/64
@@ -8,8 +9,8 @@
 //! 10.48.0.5/22        implies fd77:6561:7665::10:5/118
 //! ```
 //!
-//! The last is in the pool that named networks have if the default network fills the range, as
-//! after a migration.
+//! The last example is outside the allocation range. Named networks get their subnets from such an
+//! external pool if the default network fills the whole range, as it does after a migration.
 
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -45,7 +46,8 @@ pub enum PrefixError {
     },
 }
 
-/// Error for an IPv6 address that belongs to an IPv4 address.
+/// Error for an IPv6 address that can't be assigned directly, because it is derived from an IPv4
+/// address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{address} belongs to the IPv4 address {ipv4}: give that address, which implies the other one"
@@ -95,9 +97,9 @@ impl Ipv6Range {
         self.prefix
     }
 
-    /// Returns the IPv6 address that an IPv4 address implies; `None` outside the
-    /// [`Self::segments`]. A subnet of the range becomes a subnet of the prefix, so that both
-    /// families separate the same containers.
+    /// Returns the IPv6 address derived from an IPv4 address, or `None` if the address is outside the
+    /// `segments`. Each IPv4 subnet maps to an IPv6 subnet of the same size, so containers share a
+    /// subnet either in both families or in neither.
     #[must_use]
     pub fn implied(&self, cidr: Cidr) -> Option<Ipv6Network> {
         let (segment, first) = self.segments().find(|(segment, _)| {
@@ -120,7 +122,7 @@ impl Ipv6Range {
         Ipv6Network::new(address.into(), length).ok()
     }
 
-    /// Returns the IPv4 address that implies an IPv6 address.
+    /// Returns the IPv4 address from which an IPv6 address is derived, if any.
     #[must_use]
     pub fn implied_by(&self, address: Ipv6Addr) -> Option<Address> {
         self.segments().find_map(|(segment, first)| {
@@ -132,8 +134,8 @@ impl Ipv6Range {
     /// Checks an address that a user wants to give to a container or to the bridge.
     ///
     /// # Errors
-    /// If it is an IPv6 address that an IPv4 address implies, because another container may have
-    /// it.
+    /// If the address is an IPv6 address that is derived from an IPv4 address. Whichever container gets
+    /// that IPv4 address would have it too.
     pub fn check_given(&self, address: IpNetwork) -> Result<(), ImpliedAddress> {
         let IpNetwork::V6(address) = address else {
             return Ok(());
@@ -162,8 +164,8 @@ impl Ipv6Range {
         all
     }
 
-    /// Returns the IPv4 subnets whose addresses imply IPv6 addresses, each with the first of those:
-    /// the allocation range, and the external [`pool`] if the prefix has room for it.
+    /// Returns the IPv4 subnets that map to IPv6, each with the IPv6 address at which its mapping starts.
+    /// These are the allocation range, and the external `pool` if the prefix has room for it.
     pub fn segments(&self) -> impl Iterator<Item = (Cidr, Ipv6Addr)> + use<> {
         let first = self.prefix.ip();
         let external = pool(self.range, self.range, true).and_then(|pool| {
@@ -249,6 +251,7 @@ mod tests {
                 "{outside}"
             );
         }
+
         let all = Ipv6Range::new(cidr("0.0.0.0/0"), "fd00::/96").unwrap();
         assert_eq!(
             all.implied_by("fd00::ffff:ffff".parse().unwrap()),
@@ -265,6 +268,7 @@ mod tests {
             error.contains("belongs to the IPv4 address 10.32.0.5"),
             "{error}"
         );
+
         for free in ["fd77:6561:7665::1:0:5/64", "fd00:1::5/64", "10.32.0.5/12"] {
             assert_eq!(check(free), Ok(()));
         }
@@ -281,6 +285,7 @@ mod tests {
             let refused = Ipv6Range::new(cidr("10.32.0.0/12"), prefix).unwrap_err();
             assert!(refused.to_string().contains(error), "{refused}");
         }
+
         assert!(Ipv6Range::new(cidr("10.32.0.0/12"), "fd00::/108").is_ok());
     }
 
@@ -294,6 +299,7 @@ mod tests {
         };
         let given = list(&["10.32.0.5/12", "fd00:1::5/64", "10.2.1.1/24"]);
         let complete = range().complete(&given);
+
         assert_eq!(complete[..3], given);
         assert_eq!(complete[3..], list(&["fd77:6561:7665::5/64"]));
         assert_eq!(range().complete(&complete), complete);

@@ -1,5 +1,6 @@
-//! Types shared by all crates of weave: peer names, addresses, subnets, and formatting of sizes and
-//! times.
+//! Basic types and helpers that all of weave's crates share. The main types are `PeerName`, which
+//! identifies a host, `Cidr` and `Range` for IPv4 addresses, and `Networks`, the table of named
+//! networks. The helpers cover files, sockets, and the formatting of sizes, times and tables.
 #![forbid(unsafe_code)]
 
 pub mod address;
@@ -25,7 +26,7 @@ pub mod usable;
 
 /// Version of this program, as displayed and as sent to peers.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// Namespace, or project, of containers and policies that name none.
+/// Namespace (or Compose project) of containers and policies that don't specify one.
 pub const DEFAULT_NAMESPACE: &str = "default";
 /// Address of Docker's embedded DNS server, inside each container on a user-defined network.
 pub const EMBEDDED_DNS: std::net::Ipv4Addr = std::net::Ipv4Addr::new(127, 0, 0, 11);
@@ -52,8 +53,8 @@ pub fn boolean(text: &str) -> Option<bool> {
 /// Time since an arbitrary start, supplied by the caller of a state machine.
 pub type Now = std::time::Duration;
 
-/// Returns the next multiple of `interval` after `now`. Timers that use it are due together, and
-/// wake the daemon once.
+/// Returns the next multiple of `interval` after `now`. Aligning timers this way makes them expire
+/// together, so the daemon wakes up only once for all of them.
 #[must_use]
 pub fn next_multiple(now: Now, interval: std::time::Duration) -> Now {
     let step = interval.as_nanos().max(1);

@@ -132,9 +132,9 @@ pub struct ShortId(u16);
 impl ShortId {
     /// Number of possible IDs.
     pub const COUNT: usize = 1 << 12;
-    /// IDs that weave takes while one of them is free. With the offloads of ESP, some kernels
-    /// (Linux 6.12.114 to 6.12.120) read the first four bits of the VNI as the length of a TCP
-    /// header, and drop GSO packets if that is below 5. Those are the first bits of the
+    /// IDs that weave chooses from, as long as one of them is free. The lower IDs trigger a kernel bug
+    /// (Linux 6.12.114 to 6.12.120): with ESP offload, the kernel reads the first four bits of the VNI as
+    /// a TCP header length, and drops GSO packets if it is below 5. The VNI begins with the
     /// destination's ID (docs/reference/encryption.md).
     pub const PREFERRED: std::ops::Range<u16> = 0x500..Self::COUNT as u16;
 
@@ -160,6 +160,7 @@ mod tests {
     fn names_as_text() {
         let normalise = |t: &str| t.parse::<PeerName>().map(|n| n.to_string());
         assert_eq!(normalise("7A:9f:31:c2:4d:18").unwrap(), "7a:9f:31:c2:4d:18");
+
         for (text, name) in [
             ("::1", "00:00:00:00:00:01"),
             ("1::", "01:00:00:00:00:00"),
@@ -170,6 +171,7 @@ mod tests {
         ] {
             assert_eq!(normalise(text).unwrap(), name);
         }
+
         for bad in [
             "",
             "::",
@@ -190,6 +192,7 @@ mod tests {
         let name = PeerName::from_u64(0x7a9f_31c2_4d18).unwrap();
         assert_eq!(name.to_bytes(), [0x7a, 0x9f, 0x31, 0xc2, 0x4d, 0x18]);
         assert_eq!(PeerName::from_bytes(&name.to_bytes()), Some(name));
+
         assert_eq!(PeerName::from_u64(0), None);
         assert_eq!(PeerName::from_u64(1 << 48), None);
         assert_eq!(ShortId::new(4095).map(ShortId::get), Some(4095));

@@ -4,7 +4,9 @@
 //! addresses. All other addresses are on the *default network*, `weave`.
 //!
 //! With host keys, a subnet can be *external*: outside the allocation range. Its addresses may mean
-//! something else to the hosts that don't use the network, so it is in force only on those that do.
+//! something else to hosts that don't use the network, so only the hosts that use it enforce it.
+//!
+//! `Network` describes one network, and `Networks` is a host's table of all of them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -36,20 +38,22 @@ const LINK_LOCAL: Cidr = Cidr {
     addr: Ipv4Addr::new(169, 254, 0, 0).to_bits(),
     prefix_len: 16,
 };
-/// Pool of a range that has no room for one.
+/// Pool of subnets for named networks, used if the allocation range has no room for a pool.
 const EXTERNAL_POOL: Cidr = Cidr {
     addr: Ipv4Addr::new(10, 48, 0, 0).to_bits(),
     prefix_len: 13,
 };
-/// Pool for a range outside 10.0.0.0/8, which suggests that the site uses that block. No site
-/// routes this one (RFC 2544).
+/// External pool that is preferred if the allocation range is outside 10.0.0.0/8, which suggests
+/// that the site uses that block itself. This one is reserved for benchmarks (RFC 2544), so no site
+/// routes it.
 const FALLBACK_POOL: Cidr = Cidr {
     addr: Ipv4Addr::new(198, 18, 0, 0).to_bits(),
     prefix_len: 15,
 };
 
-/// Returns the *pool*, from which networks get their subnets unless the user gives one: the
-/// [`free_half`], or else an external one. `None` if that would take host keys.
+/// Returns the *pool* from which networks get their subnets, unless the user specifies one. This is
+/// the `free_half` of the allocation range if there is one, and otherwise a block outside the range.
+/// Such an external pool requires host keys, so without them the result is `None`.
 #[must_use]
 pub fn pool(range: Cidr, default_subnet: Cidr, has_host_keys: bool) -> Option<Cidr> {
     let inside = free_half(range, default_subnet);
@@ -156,20 +160,20 @@ impl fmt::Display for NetworkName {
 pub struct Network {
     pub name: NetworkName,
     pub subnet: Cidr,
-    /// Whether the network has no exit: its containers reach nothing outside the subnet through it.
+    /// Whether the network is closed: its containers can't reach anything outside the subnet through it.
     pub internal: bool,
-    /// Address at which each host's Docker is the router of its own containers. It is never
-    /// allocated.
+    /// Address of the default gateway, which Docker provides on each host for the local containers. It
+    /// is never allocated to a container.
     ///
-    /// A network that began as one of Weave Net's has none, because a container may have any of its
-    /// addresses.
+    /// A network that was migrated from Weave Net has no gateway, because any of its addresses may
+    /// already be assigned to a container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway: Option<Address>,
 }
 
 impl Network {
-    /// Returns the gateway with the subnet's prefix length. One outside the subnet, which only a
-    /// forged record has, is ignored.
+    /// Returns the gateway's address with the subnet's prefix length. A gateway outside the subnet can
+    /// only come from a forged record, and is ignored.
     #[must_use]
     pub fn gateway_address(&self) -> Option<Cidr> {
         let addr = self
@@ -186,12 +190,12 @@ impl Network {
 /// Gateway that a client expects of a network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum GatewayChoice {
-    /// That of the existing network. A new one gets the first address of its subnet.
+    /// Accept the gateway of the existing network. A new network uses the first address of its subnet.
     #[default]
     Automatic,
     /// Exactly this address.
     At(Address),
-    /// That of the existing network. A new one gets none.
+    /// Accept the gateway of the existing network. A new network gets no gateway.
     NoneIfNew,
 }
 
@@ -228,7 +232,7 @@ impl From<NetworkName> for NetworkSpec {
     }
 }
 
-/// Reason why a host keeps a network. A network exists while any host has a holder of it.
+/// Something on a host that uses a network. A network exists while it has a holder on any host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NetworkReference {
@@ -237,14 +241,14 @@ pub enum NetworkReference {
     /// A network of the host's Docker engine, with a key of up to 160 bytes by which the plugin
     /// knows it.
     Docker(String),
-    /// Addresses that are allocated on the host. The daemon adds and removes this holder by itself.
-    /// A client names it to keep a new network for a minute, until it has allocated the first
-    /// address.
+    /// Addresses in the network that are allocated on the host. The daemon adds and removes this holder
+    /// automatically. A client can also request it, to keep a new network alive for a minute until it
+    /// has allocated the first address.
     Addresses,
 }
 
-/// Whether a network agrees with the others. Only hosts that could not reach each other create
-/// networks that disagree.
+/// Whether a network conflicts with another network. Conflicts only arise when hosts create networks
+/// while they can't reach each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NetworkStanding {
     Active,
@@ -338,8 +342,8 @@ impl Networks {
         self
     }
 
-    /// Returns whether a subnet is outside the allocation range, in a cluster where networks can
-    /// be.
+    /// Returns whether a subnet is outside the allocation range. This is always false if the cluster
+    /// doesn't allow external networks.
     #[must_use]
     pub fn is_external(&self, subnet: Cidr) -> bool {
         self.range.is_some_and(|range| !range.overlaps(subnet))
@@ -358,7 +362,8 @@ impl Networks {
         self.is_external(subnet) && !self.is_in_pool(subnet)
     }
 
-    /// Returns whether a named network can have these addresses, as long as no other one has them.
+    /// Returns whether a subnet is acceptable for a named network. Overlaps with existing networks are
+    /// not checked.
     #[must_use]
     pub fn admits(&self, subnet: Cidr) -> bool {
         let covers_pool = self.pool.is_some_and(|pool| subnet.includes(pool));
@@ -388,7 +393,7 @@ impl Networks {
         &self.entries
     }
 
-    /// Returns the networks to which addresses belong on this host, ascending.
+    /// Returns the networks that this host enforces, in ascending order of their subnets.
     pub fn in_force(&self) -> impl Iterator<Item = &NetworkEntry> {
         self.disjoint().filter(|entry| self.applies(entry))
     }
@@ -404,15 +409,15 @@ impl Networks {
         self.disjoint().filter(|entry| !self.applies(entry))
     }
 
-    /// Returns whether this host has to keep a network apart from all other addresses.
+    /// Returns whether this host has to isolate a network. That is true for all networks except external
+    /// ones that this host doesn't use.
     #[must_use]
     pub fn applies(&self, entry: &NetworkEntry) -> bool {
         !entry.local.is_empty() || !self.is_external(entry.network.subnet)
     }
 
-    /// Returns the networks of the cluster, ascending, without those that overlap: a
-    /// [`NetworkStanding::Blocked`] network is among them only if this host uses it, and then takes
-    /// the place of those that it overlaps.
+    /// Returns a non-overlapping selection of the cluster's networks, in ascending order. A blocked
+    /// network is only included if this host uses it, and then replaces the networks that it overlaps.
     pub fn disjoint(&self) -> impl Iterator<Item = &NetworkEntry> {
         self.subnets
             .iter()
@@ -427,8 +432,8 @@ impl Networks {
         })
     }
 
-    /// Returns the network of an IPv4 address, or of an IPv6 address that one implies; `None` for
-    /// the default network.
+    /// Returns the named network that contains an address, or `None` for the default network. An IPv6
+    /// address is looked up by the IPv4 address from which it is derived.
     #[must_use]
     pub fn at(&self, ip: IpAddr) -> Option<&NetworkEntry> {
         let addr = self.to_ipv4(ip)?;
@@ -452,7 +457,7 @@ impl Networks {
             .is_some_and(|entry| entry.network.gateway == self.to_ipv4(ip))
     }
 
-    /// Returns an IPv4 address as it is, and for an IPv6 address the one that implies it.
+    /// Returns an IPv4 address unchanged, and maps an IPv6 address to the IPv4 address it derives from.
     fn to_ipv4(&self, ip: IpAddr) -> Option<Address> {
         match ip {
             IpAddr::V4(ip) => Some(ip.into()),
@@ -520,6 +525,7 @@ mod tests {
             let new = entry("new", "10.40.1.0/24", NetworkStanding::Blocked, local);
             let networks = Networks::new(None, None, vec![old, new]);
             let name_at = |ip: &str| Some(networks.at(ip.parse().unwrap())?.network.name.as_str());
+
             assert_eq!(name_at("10.40.1.7"), Some(expected));
             assert_eq!(name_at("10.40.4.0"), None);
             assert_eq!(name_at("10.39.255.255"), None);

@@ -1,4 +1,4 @@
-//! A peer's table of paths, as the report shows it. The codes are stable.
+//! The network paths to a peer, as the report shows them. The serialised codes are a stable API.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::name::PeerName;
 
-/// Means of carrying frames to a peer. Of two on the same route, the first is preferred.
+/// Transport that carries frames to a peer. If two transports share a route, the one that is listed
+/// first here is preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PathTransport {
@@ -50,9 +51,9 @@ pub enum PathHealth {
     /// The probes have no result yet.
     Validating,
     Working,
-    /// It has never answered, although the peer has on another path.
+    /// The path has never answered probes, although the peer answers on another path.
     Blocked,
-    /// It no longer answers, although the peer does on another path.
+    /// The path has stopped answering probes, although the peer still answers on another path.
     Failed,
 }
 
@@ -73,7 +74,7 @@ impl PathHealth {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathEntry {
     pub transport: PathTransport,
-    /// Address of the peer; `None` through a relay. [`PathTransport::Esp`] has no use for the port.
+    /// Address of the peer, or `None` if the path is relayed. Native ESP ignores the port.
     pub address: Option<SocketAddr>,
     pub relay: Option<PeerName>,
     pub health: PathHealth,

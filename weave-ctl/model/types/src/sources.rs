@@ -1,4 +1,6 @@
 //! Source addresses that a container may use besides its own (`attach --allow-source`).
+//!
+//! `Sources` parses the option, and converts it to the address ranges that the container may use.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,7 +11,7 @@ use std::str::FromStr;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 
-/// Label that has the value of `--allow-source`.
+/// Container label that has the same effect as `--allow-source`.
 pub const LABEL: &str = "weave.allow-source";
 /// Maximum length of the networks as text, in bytes: they must fit into the alias of the
 /// container's port.
@@ -21,7 +23,7 @@ const MAX_TEXT: usize = 180;
 pub enum Sources {
     #[default]
     None,
-    /// IP addresses in these networks that nobody else has been given.
+    /// Any IP address in these networks that isn't assigned to someone else.
     Networks(Vec<IpNetwork>),
     /// All IP and MAC addresses: the container's packets are not checked.
     Any,
@@ -123,7 +125,7 @@ pub fn bits(address: IpAddr) -> u128 {
 }
 
 impl Sources {
-    /// Returns the networks, if the sources consist of such.
+    /// Returns the listed networks. The list is empty for `None` and `Any`.
     #[must_use]
     pub fn networks(&self) -> &[IpNetwork] {
         match self {
@@ -132,48 +134,65 @@ impl Sources {
         }
     }
 
-    /// Returns the ranges that remain of the networks without the addresses `given`. With an IPv4
-    /// network, they include 0.0.0.0, from which a DHCP client asks for its address (RFC 2131,
+    /// Returns the address ranges that remain after removing the addresses in `given` from the networks.
+    /// If there is an IPv4 network, 0.0.0.0 is included too, because DHCP clients send from it (RFC 2131,
     /// 4.1).
     ///
-    /// Ranges that are a whole network come first, then the larger ones, as only so many can be
-    /// enforced.
+    /// Only a limited number of ranges can be enforced, so the most useful come first: whole networks,
+    /// and then the other ranges by decreasing size.
     #[must_use]
     pub fn ranges(&self, given: &BTreeSet<IpAddr>) -> Vec<RangeInclusive<IpAddr>> {
         let unspecified = IpNetwork::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         let has_ipv4 = self.networks().iter().any(IpNetwork::is_ipv4);
         let dhcp = has_ipv4.then_some(&unspecified);
 
-        let mut ranges = Vec::new();
+        let mut ranges: Vec<SourceRange> = Vec::new();
         for network in self.networks().iter().chain(dhcp) {
-            let address = |bits: u128| match network {
-                IpNetwork::V4(_) => IpAddr::V4(Ipv4Addr::from_bits(bits as u32)),
-                IpNetwork::V6(_) => IpAddr::V6(Ipv6Addr::from_bits(bits)),
-            };
-            let first = bits(network.network());
-            let last = bits(network.broadcast());
-
-            let mut add = |start: Option<u128>, end: Option<u128>| {
-                if let Some((start, end)) = start.zip(end).filter(|(start, end)| start <= end) {
-                    let is_whole = (start, end) == (first, last);
-                    ranges.push((is_whole, end - start, address(start)..=address(end)));
-                }
-            };
-
-            let mut start = Some(first);
-            for hole in given
-                .range(address(first)..=address(last))
-                .copied()
-                .map(bits)
-            {
-                add(start, hole.checked_sub(1));
-                start = hole.checked_add(1);
-            }
-            add(start, Some(last));
+            ranges.extend(SourceRange::remaining_in(*network, given));
         }
 
-        ranges.sort_by_key(|(is_whole, size, _)| std::cmp::Reverse((*is_whole, *size)));
-        ranges.into_iter().map(|(.., range)| range).collect()
+        ranges.sort_by_key(|range| std::cmp::Reverse((range.is_whole_network, range.size)));
+        ranges.into_iter().map(|range| range.addresses).collect()
+    }
+}
+
+/// Range of allowed source addresses, with the properties by which ranges are ranked.
+struct SourceRange {
+    addresses: RangeInclusive<IpAddr>,
+    is_whole_network: bool,
+    /// Distance between the first and the last address.
+    size: u128,
+}
+
+impl SourceRange {
+    /// Splits a network into the ranges between the addresses in `given`.
+    fn remaining_in(network: IpNetwork, given: &BTreeSet<IpAddr>) -> Vec<Self> {
+        let first = network.network();
+        let last = network.broadcast();
+
+        let mut ranges = Vec::new();
+        let mut start = Some(bits(first));
+        for hole in given.range(first..=last).copied().map(bits) {
+            ranges.extend(Self::between(network, start, hole.checked_sub(1)));
+            start = hole.checked_add(1);
+        }
+        ranges.extend(Self::between(network, start, Some(bits(last))));
+        ranges
+    }
+
+    /// Returns the part of `network` from `start` to `end`, or `None` if that is empty.
+    fn between(network: IpNetwork, start: Option<u128>, end: Option<u128>) -> Option<Self> {
+        let (start, end) = start.zip(end).filter(|(start, end)| start <= end)?;
+        let [first, last] = [start, end].map(|number| match network {
+            IpNetwork::V4(_) => IpAddr::V4(Ipv4Addr::from_bits(number as u32)),
+            IpNetwork::V6(_) => IpAddr::V6(Ipv6Addr::from_bits(number)),
+        });
+
+        Some(Self {
+            addresses: first..=last,
+            is_whole_network: first == network.network() && last == network.broadcast(),
+            size: end - start,
+        })
     }
 }
 
@@ -192,6 +211,7 @@ mod tests {
         ] {
             assert_eq!(text.parse::<Sources>().unwrap().to_string(), read);
         }
+
         let many = ["10.100.100.100"; 20].join(",");
         for bad in [
             "",
@@ -212,6 +232,7 @@ mod tests {
     fn the_ends_of_the_address_space_may_be_given() {
         let given = [Ipv6Addr::UNSPECIFIED, Ipv6Addr::from_bits(u128::MAX)].map(IpAddr::V6);
         let [first, last] = [1, u128::MAX - 1].map(|bits| IpAddr::V6(Ipv6Addr::from_bits(bits)));
+
         assert_eq!(
             "::/0".parse::<Sources>().unwrap().ranges(&given.into()),
             [first..=last]

@@ -1,4 +1,4 @@
-//! Tables for people.
+//! Layout of text tables for the terminal.
 
 /// Number of spaces between columns.
 const GAP: usize = 2;
@@ -12,8 +12,8 @@ pub fn render<const N: usize>(
     layout(usize::MAX, headings, rows).concat()
 }
 
-/// As [`render`], for a screen of `limit` columns. Returns the text of the headings, then that of
-/// each row.
+/// Like `render`, but for a screen that is `limit` columns wide. Returns one string for the headings,
+/// followed by one for each row.
 ///
 /// No cell is cut, so names can be copied. If the table is too wide, its widest columns shrink, and
 /// a row continues on the next line after a cell that overflows, as in `df`.
@@ -33,7 +33,7 @@ pub fn layout<const N: usize>(
     });
 
     if let Some((last, others)) = widths.split_last_mut() {
-        // A long text in the last column is left to the terminal to wrap.
+        // Budget at most half the screen for the last column, and let the terminal wrap the rest.
         let needed = others.iter().sum::<usize>() + GAP * others.len() + (*last).min(limit / 2);
         let mut excess = needed.saturating_sub(limit);
 
@@ -79,6 +79,7 @@ mod tests {
             super::render(["X", "Y"], rows),
             "X       Y\ngrößer\na[2J    b\n"
         );
+
         let rows = [["0123456789", "ab"].map(str::to_owned)];
         assert_eq!(
             super::layout(9, ["X", "Y"], rows),

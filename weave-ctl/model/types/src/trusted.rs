@@ -76,6 +76,7 @@ mod tests {
     #[test]
     fn contains_the_addresses_of_each_subnet() {
         let subnets: TrustedSubnets = "10.1.2.3/16, 192.0.2.7/32,2001:db8::/33".parse().unwrap();
+
         for (address, trusted) in [
             ("10.1.255.255", true),
             ("10.2.0.0", false),
@@ -92,12 +93,14 @@ mod tests {
                 "{address}"
             );
         }
+
         let texts: Vec<_> = subnets.texts().collect();
         assert_eq!(texts, ["10.1.0.0/16", "192.0.2.7/32", "2001:db8::/33"]);
 
         let all: TrustedSubnets = "0.0.0.0/0".parse().unwrap();
         assert!(all.contains("203.0.113.1".parse().unwrap()));
         assert!(!all.contains("2001:db8::1".parse().unwrap()));
+
         let none: TrustedSubnets = "".parse().unwrap();
         assert!(!none.contains("0.0.0.0".parse().unwrap()));
     }

@@ -86,9 +86,11 @@ mod tests {
         ] {
             assert_eq!(bytes(n), text);
         }
+
         for (micros, text) in [(350, "0.35 ms"), (12_345, "12 ms"), (1_234_567, "1.2 s")] {
             assert_eq!(latency(Duration::from_micros(micros)), text);
         }
+
         for (seconds, text) in [
             (0, "0s"),
             (90, "1m30s"),

@@ -1,8 +1,8 @@
-//! Rules for values that are well-formed, but cannot work: one for each kind of value (control.md
-//! 1.2).
+//! Validation of values that are well-formed but can't work, such as a multicast subnet for
+//! containers. There is one function for each kind of value (control.md 1.2).
 //!
-//! They apply where a user asks for something new. Parsers do not apply them, so that a value which
-//! was saved earlier can still be read, and removed.
+//! These checks run when a user supplies a new value. Parsers don't run them, so that a bad value
+//! that was saved earlier can still be read and removed.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -36,18 +36,18 @@ fn refuse_if(is_wrong: bool, value: impl Display, why: impl Display) -> Checked 
     }
 }
 
-/// Checks a subnet of containers. It is on their link, so none of its addresses may have another
-/// meaning.
+/// Checks a subnet for containers. They treat the whole subnet as directly connected, so it must not
+/// include any special-purpose addresses.
 ///
 /// # Errors
 /// If it includes unspecified, loopback, multicast or IPv4-mapped addresses.
 pub fn subnet(given: IpNetwork) -> Checked {
     RESERVED.into_iter().try_for_each(|(block, what)| {
-let overlaps = network(block).is_some_and(|block| block.contains(given.ip()) || given.contains(block.ip()));
-let why = format_args!(
-"the subnet includes {what} ({block}); choose a private one, within 10.0.0.0/8 or fd00::/8 for example"
-);
-refuse_if(overlaps, given, why)
+        let overlaps = network(block).is_some_and(|block| block.contains(given.ip()) || given.contains(block.ip()));
+        let why = format_args!(
+            "the subnet includes {what} ({block}); choose a private one, within 10.0.0.0/8 or fd00::/8 for example"
+        );
+        refuse_if(overlaps, given, why)
     })
 }
 
@@ -69,11 +69,11 @@ pub fn interface_address(given: IpNetwork) -> Checked {
     subnet(given)?;
     destination(given.ip())?;
 
-    // Subnets of one or two addresses reserve none (RFC 3021, RFC 6164).
+    // Subnets of one or two addresses have no network or broadcast address (RFC 3021, RFC 6164).
     let reserves = given.prefix() < if given.is_ipv4() { 31 } else { 127 };
 
-    // The first address of an IPv4 subnet is an ordinary one. In IPv6, all routers answer at it
-    // (RFC 4291).
+    // Refuse the first address of a subnet only for IPv6, where it is the anycast address of all
+    // routers (RFC 4291). In IPv4 it is an ordinary address.
     let why = "it is the address of the subnet itself; give an address in it, or net:SUBNET for any of them";
     refuse_if(
         reserves && given.is_ipv6() && given.ip() == given.network(),
@@ -86,8 +86,7 @@ pub fn interface_address(given: IpNetwork) -> Checked {
     refuse_if(reserves && is_broadcast, given, why)
 }
 
-/// Checks an address for a name in WeaveDNS. A name may stand for a multicast group, or for a
-/// loopback address.
+/// Checks the address of a name in WeaveDNS. Multicast and loopback addresses are allowed.
 ///
 /// # Errors
 /// If it is unspecified, or 255.255.255.255.
@@ -111,8 +110,8 @@ pub fn server(ip: IpAddr) -> Checked {
     refuse_if(ip.to_canonical().is_multicast(), ip, why)
 }
 
-/// Checks an address of hosts where the unspecified one stands for all: to listen at, or the first
-/// of their subnet.
+/// Like `server`, but also accepts the unspecified address, which means "all addresses". Use this for
+/// a listen address, or for the first address of a subnet of hosts.
 ///
 /// # Errors
 /// If it is a multicast address, or 255.255.255.255.
@@ -124,7 +123,7 @@ pub fn host_or_all(ip: IpAddr) -> Checked {
     }
 }
 
-/// Checks a listen address, `[HOST]:PORT`. Other texts pass, such as the path of a socket.
+/// Checks a listen address of the form `[HOST]:PORT`. Anything else, such as a socket path, is accepted.
 ///
 /// # Errors
 /// As [`host_or_all`], or if the port is 0.
@@ -141,7 +140,7 @@ pub fn listener(text: &str) -> Checked {
     refuse_if(port.parse() == Ok(0_u16), text, why)
 }
 
-/// Checks the MTU of a container's interface, in bytes; 0 stands for that of the bridge.
+/// Checks the MTU of a container's interface, in bytes. Zero selects the bridge's MTU.
 ///
 /// # Errors
 /// If it is neither 0 nor between 68 and 65535.
@@ -159,8 +158,8 @@ pub fn interval(time: std::time::Duration) -> Checked {
     refuse_if(time.is_zero(), "0s", "give a time above zero, such as 1h")
 }
 
-/// Returns a warning if a subnet differs from the default subnet, as if to isolate containers, but
-/// shares addresses with it. Containers that ask for no subnet may then get an address in it.
+/// Returns a warning if a subnet differs from the default subnet but overlaps it. The user probably
+/// wants to isolate containers, but containers that ask for no subnet may get an address in it.
 #[must_use]
 pub fn not_isolated(subnet: Cidr, default: Cidr) -> Option<String> {
     let subnet = subnet.network();
@@ -176,12 +175,13 @@ pub fn not_isolated(subnet: Cidr, default: Cidr) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Checks a rule against values that pass, and values with a word of their reason. Both are
-    /// separated by spaces.
+    /// Asserts that `rule` accepts the values in `good`, and refuses each list of values in `bad` with
+    /// an error that contains the given text. Values are separated by spaces.
     fn check(rule: impl Fn(&str) -> Checked, good: &str, bad: &[(&str, &str)]) {
         for text in good.split(' ') {
             assert_eq!(rule(text), Ok(()), "{text}");
         }
+
         for (texts, reason) in bad {
             for text in texts.split(' ') {
                 let error = rule(text).unwrap_err().to_string();
@@ -235,6 +235,7 @@ mod tests {
             "nothing can be reached",
         );
         let groups = ("224.0.0.1 ff02::1 ::ffff:224.0.0.1", "multicast");
+
         check(
             |text| destination(text.parse().unwrap()),
             "127.0.0.1 239.1.1.1",

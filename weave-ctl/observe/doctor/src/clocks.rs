@@ -23,8 +23,8 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     all.push(0);
     all.sort_unstable();
 
-    // Clocks are compared with their median. Of two middle values, the one closer to this host's
-    // clock is used, so in a cluster of two the other host is reported.
+    // Compare each clock with the median of all clocks. If there are two middle values, use the one
+    // closer to this host's clock, so that in a cluster of two the other host is reported.
     let low = all.get((all.len() - 1) / 2).copied().unwrap_or_default();
     let high = all.get(all.len() / 2).copied().unwrap_or_default();
     let median = std::cmp::min_by_key(low, high, |offset| offset.unsigned_abs());
@@ -57,7 +57,7 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     };
     let what = format!("{}{reference}", list(&text));
 
-    // A cluster that accepts only host keys has no Weave Net peers.
+    // Only Weave Net peers disconnect over clock skew, and a cluster with only host keys has none.
     let finding = if view
         .report
         .cluster

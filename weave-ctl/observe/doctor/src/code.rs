@@ -1,5 +1,5 @@
-//! Codes of findings, and which of them explain which others. docs/reference/repair.md describes
-//! each one.
+//! `FindingCode` identifies each kind of finding, and knows which kinds can cause which others, so
+//! that `doctor` can show the root cause first. docs/reference/repair.md describes each code.
 
 use serde::Serialize;
 
@@ -144,8 +144,7 @@ pub enum FindingCode {
 }
 
 impl FindingCode {
-    /// Returns the findings on the same host from which this one follows. The relation has no
-    /// cycles.
+    /// Returns the kinds of finding on the same host that can cause this one. The relation has no cycles.
     #[must_use]
     pub fn causes(self) -> &'static [Self] {
         match self {
@@ -167,8 +166,8 @@ impl FindingCode {
             Self::NoQuorum | Self::AllOwnersUnreachable => {
                 &[Self::PasswordDiffers, Self::IncompatibleVersion]
             }
-            // Every host notices a missing owner, but only some dial it, so the finding about the
-            // owner is reported as the cause.
+            // Every host notices that an owner of addresses is missing, but only some hosts dial it. So
+            // treat the finding about the owner as the cause, which makes all hosts report the same.
             Self::TargetUnreachable | Self::PeerNotAnswering => {
                 &[Self::OwnerUnreachable, Self::AllOwnersUnreachable]
             }
@@ -179,7 +178,7 @@ impl FindingCode {
         }
     }
 
-    /// For a finding about a peer, returns the findings on that peer from which it follows.
+    /// For a finding about a peer, returns the kinds of finding on that peer that can cause it.
     #[must_use]
     pub fn causes_on_peer(self) -> &'static [Self] {
         match self {
@@ -190,8 +189,8 @@ impl FindingCode {
         }
     }
 
-    /// Returns whether the finding is about the whole cluster, although each host words it from its
-    /// own side.
+    /// Returns whether the finding is about the whole cluster, so that every host reports the same
+    /// problem from its own point of view.
     #[must_use]
     pub fn is_cluster_wide(self) -> bool {
         matches!(self, Self::MtuDiffers | Self::VersionMix)

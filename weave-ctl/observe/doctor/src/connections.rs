@@ -1,5 +1,6 @@
-//! Checks of connections that fail, and of unreachable targets: peers given to `weave launch` or
-//! `weave connect`.
+//! Checks for connections that fail: peers that don't answer, handshakes that are refused, and
+//! connections on which no overlay works. A *target* is a peer that the user gave to `weave launch`
+//! or `weave connect`, as opposed to one that was discovered through other peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -13,8 +14,21 @@ use super::{CheckInput, Finding, FindingCode, Fix, Severity, list, seconds};
 /// Time in seconds after which a connection without a working overlay is reported.
 const MAX_PENDING: u64 = 2;
 
+/// Targets that don't answer, grouped by the error and by the peer that last answered at their
+/// address. Each group maps a target's address to its description.
+type UnreachedTargets<'a> = BTreeMap<(&'a str, Option<&'a str>), BTreeMap<&'a str, String>>;
+
+/// Discovered peers that no longer answer at their last address.
+struct LostPeers<'a> {
+    /// Address and error of each failed attempt.
+    attempts: Vec<String>,
+    /// Name of each peer, or its address if the name is unknown.
+    peers: BTreeSet<&'a String>,
+}
+
 impl CheckInput<'_> {
-    /// Target that resolves to `address`, as it was given; `None` for a peer that was discovered.
+    /// Returns the target that resolves to `address`, as the user wrote it. Returns `None` for a peer
+    /// that was discovered.
     pub(super) fn target(&self, address: &str) -> Option<String> {
         let dialled: SocketAddr = address.parse().ok()?;
 
@@ -52,14 +66,13 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let router = &view.report.router;
     let mut found = Vec::new();
 
-    // Targets by error and by the peer that last answered there.
-    let mut unreached: BTreeMap<(&str, Option<&str>), BTreeMap<&str, String>> = BTreeMap::new();
+    let mut unreached = UnreachedTargets::new();
     for connection in &router.connections {
         if let Some(attempt) = &connection.attempt {
             if is_refusal(attempt) {
                 found.extend(refusal(view, connection, attempt));
             } else if view.target(&connection.address).is_some() {
-                // Discovered peers are covered by the check of the topology.
+                // Only report targets here. The topology check reports discovered peers.
                 let next = match attempt.retry_seconds {
                     Some(wait) => format!("{} (next try in {})", connection.address, seconds(wait)),
                     None => connection.address.clone(),
@@ -73,7 +86,21 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
         found.extend(without_overlay(view, connection));
     }
 
-    for peer in &router.indirect_peers {
+    broken_indirect_paths(view, &mut found);
+    password_change(view, &mut found);
+    unresolved_targets(view, &mut found);
+
+    let lost = find_lost_peers(view);
+    let has_lost_peers = !lost.attempts.is_empty();
+    report_lost_peers(view, lost, &unreached, &mut found);
+    unreached_targets(view, unreached, has_lost_peers, &mut found);
+
+    found
+}
+
+/// Reports peers without a TCP connection to which no overlay works.
+fn broken_indirect_paths(view: &CheckInput<'_>, found: &mut Vec<Finding>) {
+    for peer in &view.report.router.indirect_peers {
         let Some(why) = &peer.failure else { continue };
         let name = view.names.display(&peer.name);
         found.push(
@@ -86,8 +113,11 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
             .run("weave status paths, on both hosts"),
         );
     }
+}
 
-    if let Some(change) = &router.password_change {
+/// Reports a password change that has not been finished.
+fn password_change(view: &CheckInput<'_>, found: &mut Vec<Finding>) {
+    if let Some(change) = &view.report.router.password_change {
         let finding = Finding::warning(
             FindingCode::PasswordChange,
             "the password of the cluster is being changed",
@@ -95,8 +125,11 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
         .why("the previous password remains valid until the change is finished on every host");
         found.push(change.steps().into_iter().fold(finding, Finding::run));
     }
+}
 
-    for (target, why) in &router.unresolved {
+/// Reports targets whose names can't be resolved.
+fn unresolved_targets(view: &CheckInput<'_>, found: &mut Vec<Finding>) {
+    for (target, why) in &view.report.router.unresolved {
         let Some(why) = why else { continue };
         found.push(
             Finding::warning(FindingCode::TargetUnresolved, why.clone())
@@ -107,22 +140,42 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
                 )),
         );
     }
+}
 
-    let mut lost = Vec::new();
-    let mut lost_peers = BTreeSet::new();
-    for (connection, attempt) in router.attempts() {
+/// Finds the discovered peers that don't answer, except those that are expected to be absent.
+fn find_lost_peers<'a>(view: &CheckInput<'a>) -> LostPeers<'a> {
+    let mut attempts = Vec::new();
+    let mut peers = BTreeSet::new();
+
+    for (connection, attempt) in view.report.router.attempts() {
         let may_be_absent = attempt
             .peer
             .as_ref()
             .is_some_and(|peer| view.may_be_absent(peer));
         if !is_refusal(attempt) && !may_be_absent && view.target(&connection.address).is_none() {
-            lost.push(format!("{}: {}", connection.address, attempt.error));
-            lost_peers.insert(attempt.peer.as_ref().unwrap_or(&connection.address));
+            attempts.push(format!("{}: {}", connection.address, attempt.error));
+            peers.insert(attempt.peer.as_ref().unwrap_or(&connection.address));
         }
     }
 
-    if !router.has_connection() && !lost.is_empty() {
-        let what = format!("no peer answers at its last address: {}", list(&lost));
+    LostPeers { attempts, peers }
+}
+
+/// Reports lost peers: as a problem if this host has no connection left, and otherwise as a note.
+fn report_lost_peers(
+    view: &CheckInput<'_>,
+    lost: LostPeers<'_>,
+    unreached: &UnreachedTargets<'_>,
+    found: &mut Vec<Finding>,
+) {
+    let router = &view.report.router;
+    let LostPeers { attempts, peers } = lost;
+    if attempts.is_empty() {
+        return;
+    }
+
+    if !router.has_connection() {
+        let what = format!("no peer answers at its last address: {}", list(&attempts));
         let lost = Finding::problem(FindingCode::PeersLost, what)
             .why("this host has lost all its peers, and keeps trying to reach them");
         found.push(if unreached.is_empty() {
@@ -135,19 +188,17 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
         });
     }
 
-    // Peers without a direct connection are covered by the check of the topology.
-    if !lost.is_empty()
-        && view.remotes().next().is_some()
-        && view.remotes().count() + 1 >= router.peers.len()
-    {
-        // Hosts may leave for good, and peers may report addresses that only they can reach.
+    // If some peer in the topology isn't connected directly, the topology check reports that instead.
+    if view.remotes().next().is_some() && view.remotes().count() + 1 >= router.peers.len() {
+        // This is only a note, because hosts may leave for good, and peers may report addresses that
+        // only they can reach.
         let what = format!(
             "peers that this host has learnt of do not answer: {}",
-            list(&lost)
+            list(&attempts)
         );
         found.push(
             Finding::note(FindingCode::PeerNotAnswering, what)
-                .about(lost_peers)
+                .about(peers)
                 .run(format!(
                     "if one will not return: {}",
                     view.removal_command()
@@ -155,14 +206,24 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
                 .temporary(),
         );
     }
+}
 
-    // A target that has never answered may just not be set up yet.
-    let has_had_peers = !lost.is_empty() || unreached.keys().any(|(_, peer)| peer.is_some());
-    let severity = if has_had_peers && !router.has_connection() {
+/// Reports the targets that don't answer, with one finding for each error and peer.
+fn unreached_targets(
+    view: &CheckInput<'_>,
+    unreached: UnreachedTargets<'_>,
+    has_lost_peers: bool,
+    found: &mut Vec<Finding>,
+) {
+    // A target that has never answered may simply not be set up yet. So it is only a problem if
+    // this host used to have peers and now has none.
+    let has_had_peers = has_lost_peers || unreached.keys().any(|(_, peer)| peer.is_some());
+    let severity = if has_had_peers && !view.report.router.has_connection() {
         Severity::Problem
     } else {
         Severity::Warning
     };
+
     for ((error, peer), targets) in unreached {
         let subjects = match peer {
             Some(peer) => vec![peer],
@@ -183,8 +244,6 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
                 .run(format!("weave forget {}, if it will not return", given.join(" "))),
         );
     }
-
-    found
 }
 
 /// Finding about a connection on which no overlay works.
@@ -226,12 +285,13 @@ fn without_overlay(view: &CheckInput<'_>, connection: &Connection) -> Option<Fin
     )
 }
 
-/// Step that opens the UDP ports of these connections in the firewalls. `own` is this host's port.
+/// Returns the advice to open the UDP ports that these connections need. `own` is this host's port.
 pub(super) fn allow_udp<'a>(
     own: u16,
     connections: impl IntoIterator<Item = &'a Connection>,
 ) -> String {
-    // Both ends of the fast path use the port of the one that was dialled (wire.md 8.2).
+    // On the fast path both ends use the port of the peer that was dialled (wire.md 8.2), so
+    // outbound connections need the remote's port as well.
     let ports: BTreeSet<u16> = connections
         .into_iter()
         .filter(|connection| connection.outbound)
@@ -264,11 +324,6 @@ fn refusal(
 ) -> Option<Finding> {
     let address = &connection.address;
     let text = format!("{address}: {}", attempt.error);
-    let password_differs = |why| {
-        Finding::problem(FindingCode::PasswordDiffers, &text)
-            .why(why)
-            .run("weave stop && weave launch --resume --password-file FILE, on the host with the wrong password; FILE has that of the others")
-    };
 
     let finding = match attempt.code {
         ErrorKind::Ourself => {
@@ -281,13 +336,15 @@ fn refusal(
             .run(format!("weave forget {target}"))
             .fix(Fix::Forget { target })
         }
-        ErrorKind::PeerHasNoPassword => {
-            password_differs("this host was launched with a password, that peer without one")
-        }
-        ErrorKind::PeerNeedsPassword => {
-            password_differs("that peer was launched with a password, this host without one")
-        }
-        ErrorKind::WrongPassword => password_differs("the hosts have different passwords"),
+        ErrorKind::PeerHasNoPassword => password_differs(
+            text,
+            "this host was launched with a password, that peer without one",
+        ),
+        ErrorKind::PeerNeedsPassword => password_differs(
+            text,
+            "that peer was launched with a password, this host without one",
+        ),
+        ErrorKind::WrongPassword => password_differs(text, "the hosts have different passwords"),
         ErrorKind::Limit => Finding::warning(FindingCode::ConnectionLimit, text)
             .why("traffic to that peer is relayed by other hosts, if possible")
             .run("weave options set --conn-limit COUNT (0 for no limit), on the host at its limit"),
@@ -305,4 +362,10 @@ fn refusal(
     };
 
     Some(finding.about([address]))
+}
+
+fn password_differs(what: String, why: &'static str) -> Finding {
+    Finding::problem(FindingCode::PasswordDiffers, what)
+        .why(why)
+        .run("weave stop && weave launch --resume --password-file FILE, on the host with the wrong password; FILE has that of the others")
 }

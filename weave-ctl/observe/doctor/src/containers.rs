@@ -7,8 +7,8 @@ use weave_api_types::fastdp::RefusedSource;
 
 use super::{CheckInput, Finding, FindingCode, list, seconds};
 
-/// Time for which a dropped packet is reported, in seconds. keepalived announces its address only
-/// when it takes it over.
+/// Time for which a dropped packet is reported, in seconds. It is long because such packets can be
+/// rare: keepalived, for example, announces its address only when it takes the address over.
 pub(super) const RECENT: u64 = 600;
 /// Maximum number of addresses that get a finding each.
 const MAX_DUPLICATES: usize = 20;
@@ -30,7 +30,7 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
 fn duplicate_addresses(view: &CheckInput<'_>) -> Vec<Finding> {
     let mut users: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     for entry in view.report.dns.iter().flat_map(|dns| &dns.entries) {
-        // An entry has this name only if a container on its own host has the address.
+        // `container_name` is only set if a container on the entry's host really has the address.
         if let Some(container) = &entry.container_name
             && entry.tombstone == 0
         {
@@ -78,7 +78,6 @@ fn refused_source(refusal: &RefusedSource) -> Finding {
     let finding = Finding::warning(FindingCode::SourceRefused, what)
         .why("a container may send only from the addresses that it was given");
 
-    let allow = |sources: &str| format!("weave attach --allow-source {sources} {container}");
     let address = if mac.is_none() {
         address.as_ref()
     } else {
@@ -86,11 +85,16 @@ fn refused_source(refusal: &RefusedSource) -> Finding {
     };
     match (address, &refusal.holder) {
         (Some(_), Some(holder)) => finding.run(format!("{holder} has this address, and no network of --allow-source includes it: stop {container}, or let it use another one")),
-        (Some(address), None) if address.is_unspecified() => finding.run(format!("for a DHCP client: {}", allow("SUBNET_OF_THE_LEASES"))),
+        (Some(address), None) if address.is_unspecified() => finding.run(format!("for a DHCP client: {}", allow_source(container, "SUBNET_OF_THE_LEASES"))),
         (Some(address), None) => {
             let all = refusal.allowed.iter().cloned().chain([address.to_string()]);
-            finding.run(format!("if that is intended, as for a floating address: {}", allow(&all.collect::<Vec<_>>().join(","))))
+            finding.run(format!("if that is intended, as for a floating address: {}", allow_source(container, &all.collect::<Vec<_>>().join(","))))
         }
-        (None, _) => finding.run(format!("if that is intended, as for a bridge in the container: {}", allow("any"))),
+        (None, _) => finding.run(format!("if that is intended, as for a bridge in the container: {}", allow_source(container, "any"))),
     }
+}
+
+/// Returns the command that lets a container send from additional addresses.
+fn allow_source(container: &str, sources: &str) -> String {
+    format!("weave attach --allow-source {sources} {container}")
 }

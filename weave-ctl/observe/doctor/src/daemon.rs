@@ -1,5 +1,6 @@
-//! Checks whether this host's daemon runs, whether it is the right one, and what may prevent its
-//! start.
+//! Checks of this host's daemon. If it has sent a report, they verify that it is the expected daemon
+//! and is healthy. Otherwise they look for the reason why it doesn't answer or can't start, such as
+//! an occupied port or a damaged data file.
 
 use weave_api_types::Report;
 
@@ -77,11 +78,11 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
         );
     }
 
-    if let Some(hold) = &process.restore {
+    if let Some(restore) = &process.restore {
         found.push(
-            Finding::problem(FindingCode::RestoreOnHold, hold.to_string())
+            Finding::problem(FindingCode::RestoreOnHold, restore.to_string())
                 .why("its containers stay disconnected, because the backup may be out of date")
-                .run(hold.advice()),
+                .run(restore.advice()),
         );
     }
 
@@ -145,7 +146,8 @@ fn check_without_report(facts: &HostFacts) -> Vec<Finding> {
     found
 }
 
-/// Finding about the reason why there is no report.
+/// Explains why the daemon has sent no report. Returns `None` if it has, or if another check
+/// reports the reason.
 fn no_report(facts: &HostFacts) -> Option<Finding> {
     let address = &facts.address;
     Some(match (&facts.answer, facts.lock_holder) {

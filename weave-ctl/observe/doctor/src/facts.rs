@@ -1,4 +1,6 @@
-//! State of the host, which `weave-ctl doctor` collects for the checks.
+//! `HostFacts` is the state of the host that `weave-ctl doctor` collects itself: kernel features,
+//! interfaces, firewall rules, files and containers. Together with the daemon's report, it is the
+//! input of all checks. Unlike the report, it is available when no daemon is running.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -57,11 +59,11 @@ pub struct HostFacts {
     pub off_bridge: Vec<String>,
     /// Running containers that cannot reach one of their subnets.
     pub cut_off: Vec<CutOff>,
-    /// Addresses that Docker containers have tried to reach in vain.
+    /// Recent attempts of Docker containers to reach addresses that didn't answer.
     pub failed_attempts: Vec<FailedAttempt>,
     /// Containers of this host, by address.
     pub owners: BTreeMap<IpAddr, AddressOwnerFacts>,
-    /// Docker containers that need a port of WeaveDNS.
+    /// Docker containers that are affected by a conflict over WeaveDNS's port.
     pub dns_conflicts: DnsConflicts,
     /// Running containers of Compose that keep data on this host.
     pub volumes: Vec<ServiceVolume>,
@@ -69,8 +71,8 @@ pub struct HostFacts {
     pub port_rules: PortRules,
     /// Firewall tables of other programs that drop traffic of containers.
     pub blocking_chains: Vec<BlockingChain>,
-    /// Firewall chains and tc filters of other programs that are meant to see packets which now
-    /// skip them.
+    /// Firewall chains and tc filters of other programs that no longer see containers' packets, because
+    /// weave bypasses the network stack.
     pub skipped: Vec<String>,
     /// Overlap of the allocation range with the host's routes.
     pub overlap: Option<RouteOverlap>,
@@ -101,7 +103,8 @@ pub struct RouteOverlap {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressOwnerFacts {
     pub name: String,
-    /// Whether its runtime asks for the addresses, so that only a restart gives it new ones.
+    /// Whether the container runtime requests the addresses, so that the container must be restarted to
+    /// get new ones.
     pub needs_restart: bool,
 }
 
@@ -127,12 +130,13 @@ pub struct FailedAttempt {
     pub time: i64,
 }
 
-/// Names of the Docker containers that suffer from a conflict about the port of WeaveDNS.
+/// Names of the Docker containers that are affected by a conflict over WeaveDNS's port.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DnsConflicts {
-    /// Those that have failed to start, and publish a port that WeaveDNS has bound.
+    /// Containers that failed to start because they publish a port that WeaveDNS has bound.
     pub blocked: Vec<String>,
-    /// Those that run, and look for WeaveDNS where another program answers.
+    /// Running containers that send their queries for WeaveDNS to an address where another program
+    /// answers.
     pub misled: Vec<String>,
 }
 
@@ -167,7 +171,7 @@ pub enum PortRules {
     /// Unknown, because no daemon runs or root is needed.
     #[default]
     Unknown,
-    /// The firewall's rules could not be listed in time, for this reason.
+    /// The firewall's rules could not be listed in time. The string is the reason.
     Unchecked(String),
     Absent,
     /// The table exists and has dropped this number of packets.
@@ -185,8 +189,8 @@ pub enum DataFileState {
     Good,
     /// The file is damaged, with the reason and what to do.
     Bad(String),
-    /// Another version of weave wrote the file in a format that this one cannot read; with the
-    /// details.
+    /// Another version of weave wrote the file in a format that this version can't read. The string has
+    /// the details.
     Incompatible(String),
 }
 
@@ -206,7 +210,7 @@ pub struct BridgeFacts {
     pub up: bool,
     /// Interfaces attached to the bridge.
     pub ports: Vec<String>,
-    /// Attached interfaces that lack a BPF program.
+    /// Attached interfaces whose BPF program is missing.
     pub without_program: Vec<String>,
 }
 

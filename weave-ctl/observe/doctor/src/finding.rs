@@ -48,7 +48,7 @@ pub struct Finding {
     /// Peer names, addresses or interfaces that the finding is about; empty if it is about this
     /// host.
     pub(crate) subjects: Vec<String>,
-    /// Cause that several hosts can share although their subjects differ; otherwise empty.
+    /// Identifies a cause that several hosts may report about different subjects. Usually empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) shared_cause: String,
     /// Findings that explain this one, and have to be fixed first.
@@ -115,7 +115,7 @@ impl Finding {
         self
     }
 
-    /// Returns whether an earlier check has found the same.
+    /// Returns whether this finding confirms one from an earlier run of the checks.
     #[must_use]
     pub fn confirms(&self, earlier: &Self) -> bool {
         self.id == earlier.id
@@ -126,8 +126,8 @@ impl Finding {
                     .any(|subject| earlier.subjects.contains(subject)))
     }
 
-    /// Returns the codes of the findings in `all` that explain this one. A milder finding never
-    /// hides a more severe one, and one about a peer never hides one about another.
+    /// Returns the codes of the findings in `all` that explain this one. A cause must be at least as
+    /// severe as this finding, and the causes together must cover all of its subjects.
     fn causes(&self, all: &[Self]) -> Vec<FindingCode> {
         let causes: Vec<_> = all
             .iter()
@@ -154,7 +154,8 @@ impl Finding {
     }
 }
 
-/// Records in each finding those from which it follows. Call it again after removing findings.
+/// Sets each finding's `follows_from` to the findings that cause it. Call this again after removing
+/// findings.
 pub fn link_causes(findings: &mut [Finding]) {
     let causes: Vec<_> = findings
         .iter()

@@ -1,11 +1,12 @@
-//! Checks of the host: kernel, bridge, firewall, routes, disk and limits.
+//! Checks of the host itself: kernel, bridge, firewall, routes, disk space and file limits. Most of
+//! them only need `HostFacts`, so they also run when there is no daemon to send a report.
 
 use weave_api_types::{Repairs, Report};
 use weave_firewall::blocking_chains::BlockingChain;
 use weave_host_net::bridge::TAP;
 use weave_os::unprivileged;
 
-use super::facts::{PortRules, RouteOverlap};
+use super::facts::{BridgeFacts, PortRules, RouteOverlap};
 use super::{Finding, FindingCode, Fix, HostFacts, list, seconds};
 
 /// Oldest supported kernel for the fast path.
@@ -16,6 +17,8 @@ const LOW_DISK: u64 = 64 << 20;
 const FULL_DISK: u64 = 4 << 20;
 /// Lowest limit on open files that is suggested for a running daemon.
 const RAISED_FILE_LIMIT: u64 = 8192;
+/// Command that restarts the daemon.
+const RESTART: &str = "weave restart";
 
 pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
     let mut found = Vec::new();
@@ -135,7 +138,8 @@ fn peers_in_range(report: &Report) -> Option<Finding> {
 
 /// Checks how near the daemon is to its limit on open files.
 fn file_limit(report: Option<&Report>, facts: &HostFacts) -> Option<Finding> {
-    // Only root can count the files of the daemon, and a daemon at its limit sends no report.
+    // Use either source: only root can count the daemon's files directly, but a daemon that has
+    // reached its limit can't send a report.
     let process = report.and_then(|report| report.process.as_ref());
     let reported = process.map(|process| (process.open_files, process.open_files_limit));
     let (open, limit) = facts.open_files.or(reported)?;
@@ -209,7 +213,8 @@ fn firewall_drops(blocking: &BlockingChain) -> Finding {
         .run("add the rule to the firewall's configuration file as well (often /etc/nftables.conf)")
 }
 
-/// Checks the requirements of a launch. A running daemon reports missing ones itself.
+/// Checks that the kernel has what the daemon needs. This is skipped while a daemon is running,
+/// because the daemon reports missing features itself.
 fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) {
     if report.is_some() {
         return;
@@ -287,9 +292,9 @@ fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
     }
 }
 
+/// Checks that the bridge exists and is up, and that its ports are attached and have their programs.
 fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) {
     let name = &facts.bridge_name;
-    let relaunch = "weave restart";
 
     if let Some(report) = report.filter(|report| report.process.is_some()) {
         let Some(bridge) = &facts.bridge else {
@@ -297,7 +302,7 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
             found.push(
                 Finding::problem(FindingCode::BridgeMissing, what)
                     .why("containers of this host are disconnected from the network")
-                    .run(relaunch)
+                    .run(RESTART)
                     .run("or set WEAVE_BRIDGE, if weave was launched with a different --weave-bridge")
                     .temporary(),
             );
@@ -316,34 +321,51 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
             );
         }
 
-        let vxlan = format!("vxlan-{}", report.router.port.wrapping_add(1));
-        let fast = report.fast_datapath.as_ref();
-        let ovs = fast.and_then(|fast| fast.open_vswitch.as_ref());
-        let fast = fast.is_some_and(|fast| fast.program.loaded);
-        let sleeve = matches!(&report.sleeve, Some(sleeve) if sleeve.problem.is_none());
-        let wanted = match ovs {
-            Some(ovs) => vec![(true, ovs.datapath.as_str())],
-            None => vec![(fast, vxlan.as_str()), (sleeve, TAP)],
-        };
-
-        for (_, port) in wanted
-            .iter()
-            .filter(|(wanted, port)| *wanted && !bridge.ports.iter().any(|own| own == *port))
-        {
-            let what = format!("the interface {port} is not attached to the bridge {name}");
-            found.push(
-                Finding::problem(FindingCode::PortMissing, what)
-                    .about([port])
-                    .why("traffic to other hosts does not leave this host")
-                    .run(format!("ip link set {port} master {name}"))
-                    .run(format!(
-                        "if the interface {port} does not exist: {relaunch}"
-                    ))
-                    .temporary(),
-            );
-        }
+        missing_overlay_ports(report, bridge, name, found);
     }
 
+    unplugged_containers(report, facts, found);
+    if report.is_some() {
+        detached_programs(facts, found);
+    }
+}
+
+/// Reports the overlays' interfaces that should be attached to the bridge `name`, but are not.
+fn missing_overlay_ports(
+    report: &Report,
+    bridge: &BridgeFacts,
+    name: &str,
+    found: &mut Vec<Finding>,
+) {
+    let vxlan = format!("vxlan-{}", report.router.port.wrapping_add(1));
+    let fast = report.fast_datapath.as_ref();
+    let ovs = fast.and_then(|fast| fast.open_vswitch.as_ref());
+    let fast = fast.is_some_and(|fast| fast.program.loaded);
+    let sleeve = matches!(&report.sleeve, Some(sleeve) if sleeve.problem.is_none());
+    let wanted = match ovs {
+        Some(ovs) => vec![(true, ovs.datapath.as_str())],
+        None => vec![(fast, vxlan.as_str()), (sleeve, TAP)],
+    };
+
+    for (_, port) in wanted
+        .iter()
+        .filter(|(wanted, port)| *wanted && !bridge.ports.iter().any(|own| own == *port))
+    {
+        let what = format!("the interface {port} is not attached to the bridge {name}");
+        found.push(
+            Finding::problem(FindingCode::PortMissing, what)
+                .about([port])
+                .why("traffic to other hosts does not leave this host")
+                .run(format!("ip link set {port} master {name}"))
+                .run(format!("if the interface {port} does not exist: {RESTART}"))
+                .temporary(),
+        );
+    }
+}
+
+/// Reports containers' interfaces that are not attached to the bridge.
+fn unplugged_containers(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) {
+    let name = &facts.bridge_name;
     if !facts.off_bridge.is_empty() {
         let ports = list(&facts.off_bridge);
         let what =
@@ -360,10 +382,11 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
         finding.temporary = report.is_some();
         found.push(finding);
     }
+}
 
-    if report.is_none() {
-        return;
-    }
+/// Reports ports of the bridge that have lost their BPF program.
+fn detached_programs(facts: &HostFacts, found: &mut Vec<Finding>) {
+    let name = &facts.bridge_name;
     let bridge = facts.bridge.as_ref();
     let Some(bridge) = bridge.filter(|bridge| !bridge.without_program.is_empty()) else {
         return;
@@ -380,7 +403,7 @@ fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
         finding = if is_container(port) {
             finding.run(replug).fix(Fix::Replug { port: port.clone() })
         } else {
-            finding.run(relaunch)
+            finding.run(RESTART)
         };
     }
     found.push(finding.temporary());

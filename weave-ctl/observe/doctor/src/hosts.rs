@@ -20,7 +20,7 @@ impl CheckInput<'_> {
         all.is_some_and(|all| all.iter().all(|role| roles.contains(role)))
     }
 
-    /// Returns whether a peer is shut out for good.
+    /// Returns whether a peer is permanently excluded from the cluster.
     pub(super) fn is_revoked(&self, name: &str) -> bool {
         self.has_role(name, &[Role::Revoked, Role::Void])
     }
@@ -55,8 +55,8 @@ impl CheckInput<'_> {
         })
     }
 
-    /// Returns the command that removes a host from this kind of cluster, with a placeholder for
-    /// its name.
+    /// Returns the command that removes a host, with a placeholder for its name. The command depends on
+    /// whether the cluster uses host keys.
     pub(super) fn removal_command(&self) -> &'static str {
         match self.report.cluster {
             Some(_) => "weave revoke NAME, on an admin",
@@ -64,7 +64,7 @@ impl CheckInput<'_> {
         }
     }
 
-    /// Returns whether a peer's absence is no fault, as it is revoked or ephemeral.
+    /// Returns whether a peer's absence is expected, because it is revoked or ephemeral.
     pub(super) fn may_be_absent(&self, name: &str) -> bool {
         self.has_role(name, &[Role::Revoked, Role::Void, Role::Ephemeral])
     }
@@ -140,8 +140,8 @@ fn missing_grants(view: &CheckInput<'_>, cluster: &Cluster) -> Option<Finding> {
     Some(finding)
 }
 
-/// Reports the admins that are unreachable although other hosts have leases from them. Those hosts
-/// report that themselves.
+/// Reports unreachable admins that are the lease servers of ephemeral hosts. Ephemeral hosts skip
+/// this check, because they report their own overdue lease instead.
 fn absent_lease_servers(cluster: &Cluster) -> Vec<Finding> {
     let mut found = Vec::new();
     let is_permanent = cluster.lease.is_none();

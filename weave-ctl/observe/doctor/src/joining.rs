@@ -1,4 +1,6 @@
-//! Result of `weave launch`, for a person who waits for it.
+//! The summary that `weave launch` prints once the daemon has started. `describe` turns the report
+//! into a `JoinSummary`: whether the host has joined, over which paths, what is wrong, and what to do
+//! next. It reuses some of `doctor`'s checks, with shorter wording.
 
 use std::collections::BTreeMap;
 
@@ -80,25 +82,8 @@ pub fn describe(report: &Report, facts: &HostFacts) -> JoinSummary {
         ));
     }
 
-    lines.push(match established.len() {
-        _ if !problems.is_empty() => "Next: 'weave doctor' checks again, and lists all problems.".to_owned(),
-        0 if report.cluster.is_some() => {
-            "Next: 'weave invite' prints the command that adds another host.".to_owned()
-        }
-        0 if router.encryption => {
-            "Next: on another host, run 'weave launch --password-file FILE ADDRESS_OF_THIS_HOST'.".to_owned()
-        }
-        0 => "Next: anyone can join this cluster. To restrict access, run 'weave stop' and 'weave init'."
-            .to_owned(),
-        _ if !scope.is_empty() => {
-            "Next: in a Compose project of the scope, run 'weave compose setup'.".to_owned()
-        }
-        // The proxy runs only where Docker does.
-        _ if report.plugin.is_some() && report.proxy.is_some() => {
-            "Next: docker run --net=weave --name NAME IMAGE".to_owned()
-        }
-        _ => "Next: weave attach CONTAINER".to_owned(),
-    });
+    let next = next_step(report, !problems.is_empty(), established.len(), scope);
+    lines.push(next);
 
     let is_changing = in_state(report, State::Connecting).next().is_some()
         || !pending.is_empty()
@@ -113,6 +98,30 @@ pub fn describe(report: &Report, facts: &HostFacts) -> JoinSummary {
     }
 }
 
+/// Returns the line that suggests what to do next. `scope` lists the projects that this host is
+/// limited to, if any.
+fn next_step(report: &Report, has_problems: bool, established: usize, scope: &[String]) -> String {
+    match established {
+        _ if has_problems => "Next: 'weave doctor' checks again, and lists all problems.".to_owned(),
+        0 if report.cluster.is_some() => {
+            "Next: 'weave invite' prints the command that adds another host.".to_owned()
+        }
+        0 if report.router.encryption => {
+            "Next: on another host, run 'weave launch --password-file FILE ADDRESS_OF_THIS_HOST'.".to_owned()
+        }
+        0 => "Next: anyone can join this cluster. To restrict access, run 'weave stop' and 'weave init'."
+            .to_owned(),
+        _ if !scope.is_empty() => {
+            "Next: in a Compose project of the scope, run 'weave compose setup'.".to_owned()
+        }
+        // A running proxy shows that Docker is present on this host.
+        _ if report.plugin.is_some() && report.proxy.is_some() => {
+            "Next: docker run --net=weave --name NAME IMAGE".to_owned()
+        }
+        _ => "Next: weave attach CONTAINER".to_owned(),
+    }
+}
+
 fn in_state(report: &Report, state: State) -> impl Iterator<Item = &Connection> {
     report
         .router
@@ -121,7 +130,7 @@ fn in_state(report: &Report, state: State) -> impl Iterator<Item = &Connection> 
         .filter(move |connection| connection.state == state)
 }
 
-/// Returns the problems of the connections. `pending` are those that carry no traffic yet.
+/// Returns the problems of the connections. `pending` lists the connections that carry no traffic yet.
 fn problems(
     view: &CheckInput<'_>,
     pending: &[&Connection],
@@ -143,7 +152,7 @@ fn problems(
         .iter_mut()
         .filter(|finding| finding.id == FindingCode::PasswordDiffers)
     {
-        // The reason says the same as the error, in fewer words.
+        // Leave the error text out, because the finding's `why` says the same in fewer words.
         let address = list(&finding.subjects);
         finding.what = format!("{address} does not accept this host");
         finding.run = vec![
@@ -151,8 +160,8 @@ fn problems(
         ];
     }
 
-    // Once an encrypted host has joined, only its given targets count: other hosts may be behind
-    // NAT, and need not accept connections.
+    // Once a host has joined an encrypted cluster, only report the targets that the user gave.
+    // Discovered hosts may be behind NAT, and aren't expected to accept connections.
     problems.extend(
         router
             .connections
@@ -183,7 +192,7 @@ fn problems(
     problems
 }
 
-/// Returns whether the other host has announced that its packets arrive, too.
+/// Returns whether the remote host also reports the connection as established.
 fn is_mutual(report: &Report, connection: &Connection) -> bool {
     let name = connection.remote.as_ref().map(|remote| &remote.name);
     report
@@ -195,7 +204,7 @@ fn is_mutual(report: &Report, connection: &Connection) -> bool {
         .any(|back| back.name == report.router.name && back.established)
 }
 
-/// Explains a connection that has not got as far as the handshake.
+/// Explains a connection attempt that failed before the handshake began.
 fn unreached(connection: &Connection) -> Option<Finding> {
     let (host, port) = connection.address.rsplit_once(':')?;
     let error = connection.attempt.as_ref().map(|attempt| attempt.code);
@@ -224,8 +233,7 @@ fn may_become_faster(connection: &Connection) -> bool {
     connection.is_on_sleeve() && reason.is_none_or(Fallback::is_initial)
 }
 
-/// Returns the names of the neighbours by the path to them, and by the reason why it is not the
-/// fast one.
+/// Groups the neighbours' names by the path in use, and by the reason why it isn't the fast path.
 fn paths<'a>(
     established: &[&'a Connection],
 ) -> BTreeMap<(&'static str, Option<&'a Fallback>), Vec<String>> {

@@ -48,7 +48,8 @@ struct CheckInput<'a> {
     report: &'a Report,
     facts: &'a HostFacts,
     names: PeerNicknames,
-    /// Roles in the roster, by peer name. A member may have the name of a revoked host.
+    /// Roles in the roster, by peer name. A name can have several roles, because a member may reuse the
+    /// name of a revoked host.
     roles: BTreeMap<&'a str, Vec<Role>>,
 }
 
@@ -106,7 +107,7 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
             dns_port::check,
         ] {
             found.extend(check(&view));
-            // If this host is shut out of the cluster, all later findings would follow from that,
+            // If this host is excluded from the cluster, all later findings would follow from that,
             // and give the wrong advice.
             if matches!(&report.cluster, Some(cluster) if cluster.exclusion.is_some()) {
                 break;
@@ -119,9 +120,9 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
     found
 }
 
-/// Returns the problems and warnings that `weave status` shows: the [`findings`] that need neither
-/// a look at the host nor a second check. This way, `doctor` reports every problem that `status`
-/// shows.
+/// Returns the problems and warnings that `weave status` shows. These are the `findings` that can be
+/// derived from the report alone and are not temporary. Sharing the checks ensures that `doctor`
+/// reports every problem that `status` shows.
 #[must_use]
 pub fn problems(report: &Report) -> Vec<String> {
     lasting_findings(report, HostFacts::default())
@@ -129,8 +130,8 @@ pub fn problems(report: &Report) -> Vec<String> {
         .collect()
 }
 
-/// As [`problems`], each with its ID and its first remedy. `known` has the facts that the caller
-/// knows.
+/// Like `problems`, but returns each finding's code too, and appends its first remedy to the text.
+/// `known` contains any facts about the host that the caller already has.
 pub fn lasting(report: &Report, known: HostFacts) -> impl Iterator<Item = (&'static str, String)> {
     lasting_findings(report, known).map(|finding| match finding.run.first() {
         Some(remedy) => (
@@ -148,7 +149,7 @@ pub fn lasting_findings(report: &Report, known: HostFacts) -> impl Iterator<Item
         ..known
     };
 
-    // The status of Weave Net has no such lines.
+    // Report nothing for a Weave Net daemon, which is recognised by its missing `process` section.
     let mut found = report
         .process
         .as_ref()

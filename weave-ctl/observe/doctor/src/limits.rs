@@ -1,15 +1,15 @@
-//! Check for tables that are nearly full. What does not fit is left out without an error.
+//! Check for tables that are nearly full. A full table silently drops further entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_api_types::{MapFill, OverlayInUse, Report};
+use weave_api_types::{FastDatapath, MapFill, OverlayInUse, Report};
 use weave_common::policy::MAX_COUNTED_RULES;
 use weave_common::{MAX_FLOOD_HOPS, MAX_MACS};
 use weave_names::names::{MAX_ENTRIES, MAX_PER_ORIGIN};
 
 use super::{CheckInput, Finding, FindingCode};
 
-/// Use of a table from which it is reported.
+/// Fill level at which a table is reported, in percent.
 const WARNING_PERCENT: usize = 90;
 
 pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
@@ -21,48 +21,63 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
         .as_ref()
         .filter(|fast| fast.is_available())
     {
-        // All neighbours on sleeve share one next hop.
-        let on_sleeve: BTreeSet<_> = view
-            .remotes()
-            .filter(|remote| remote.overlay == OverlayInUse::Sleeve)
-            .map(|remote| &remote.name)
-            .collect();
-        let hops = report
-            .router
-            .broadcast_routes
-            .iter()
-            .map(|tree| {
-                tree.via
-                    .iter()
-                    .filter(|name| !on_sleeve.contains(name))
-                    .count()
-            })
-            .max()
-            .unwrap_or(0);
-        let why = "further hosts get no broadcasts, such as ARP requests";
-        let remedy = "weave options set --conn-limit=200";
-        found.extend(near_limit(
-            "the next hops of a broadcast",
-            hops,
-            MAX_FLOOD_HOPS,
-            why,
-            remedy,
-        ));
-
-        // `OWNERS` is a cache, which replaces its oldest entries.
-        for map in fast.maps.iter().filter(|map| map.name != "OWNERS") {
-            let what = format!("the entries of the BPF map {}", map.name);
-            let why = "the fast path does not know further ones";
-            found.extend(near_limit(
-                &what,
-                map.entries as usize,
-                map.most as usize,
-                why,
-                &remedy_for(map, report),
-            ));
-        }
+        fast_path_limits(view, fast, &mut found);
     }
+    mac_limit(report, &mut found);
+    name_limits(report, &mut found);
+    policy_counter_limit(report, &mut found);
 
+    found
+}
+
+/// Checks the number of next hops for broadcasts, and the fill levels of the BPF maps.
+fn fast_path_limits(view: &CheckInput<'_>, fast: &FastDatapath, found: &mut Vec<Finding>) {
+    let report = view.report;
+
+    // Don't count neighbours on sleeve, because they all share a single next hop.
+    let on_sleeve: BTreeSet<_> = view
+        .remotes()
+        .filter(|remote| remote.overlay == OverlayInUse::Sleeve)
+        .map(|remote| &remote.name)
+        .collect();
+    let hops = report
+        .router
+        .broadcast_routes
+        .iter()
+        .map(|tree| {
+            tree.via
+                .iter()
+                .filter(|name| !on_sleeve.contains(name))
+                .count()
+        })
+        .max()
+        .unwrap_or(0);
+    let why = "further hosts get no broadcasts, such as ARP requests";
+    let remedy = "weave options set --conn-limit=200";
+    found.extend(near_limit(
+        "the next hops of a broadcast",
+        hops,
+        MAX_FLOOD_HOPS,
+        why,
+        remedy,
+    ));
+
+    // Skip `OWNERS`: it is a cache that evicts its oldest entries, so being full is harmless.
+    for map in fast.maps.iter().filter(|map| map.name != "OWNERS") {
+        let what = format!("the entries of the BPF map {}", map.name);
+        let why = "the fast path does not know further ones";
+        found.extend(near_limit(
+            &what,
+            map.entries as usize,
+            map.most as usize,
+            why,
+            &remedy_for(map, report),
+        ));
+    }
+}
+
+/// Checks the number of learned MAC addresses, unless the check of the BPF maps covers it.
+fn mac_limit(report: &Report, found: &mut Vec<Finding>) {
     let mut maps = report.fast_datapath.iter().flat_map(|fast| &fast.maps);
     if !maps.any(|map| map.name == "MACS") {
         let why = "packets to further ones go to all hosts";
@@ -75,15 +90,19 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
             remedy,
         ));
     }
+}
 
+/// Checks the number of DNS names, in total and for the host that has the most.
+fn name_limits(report: &Report, found: &mut Vec<Finding>) {
     let mut names = BTreeMap::<_, usize>::new();
     for entry in report.dns.iter().flat_map(|dns| &dns.entries) {
         *names.entry(&entry.origin).or_default() += 1;
     }
+
     let why = "further names are not resolved";
     let remedy = "remove names; deleted ones count for up to 30 minutes";
     let all = names.values().sum();
-    let of_one = names.into_values().max().unwrap_or(0);
+    let most_on_one_host = names.into_values().max().unwrap_or(0);
     found.extend(near_limit(
         "the names of WeaveDNS",
         all,
@@ -93,12 +112,15 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     ));
     found.extend(near_limit(
         "the names of one host",
-        of_one,
+        most_on_one_host,
         MAX_PER_ORIGIN,
         why,
         remedy,
     ));
+}
 
+/// Checks the number of policy rules whose denials are counted.
+fn policy_counter_limit(report: &Report, found: &mut Vec<Finding>) {
     let counted = report.policy.iter().flat_map(|policy| &policy.usage.denied);
     let what = "the counters of policy rules";
     let most = MAX_COUNTED_RULES as usize - 3;
@@ -110,8 +132,6 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
         why,
         "use fewer rules",
     ));
-
-    found
 }
 
 /// Returns a warning if a table with room for `most` entries is nearly full.
@@ -150,7 +170,8 @@ fn addresses_in_use(report: &Report) -> u64 {
 fn remedy_for(map: &MapFill, report: &Report) -> String {
     match map.name.as_str() {
         "MACS" => {
-            // The map has two entries for each container, so this at least doubles it.
+            // The map has two entries per container, so suggesting at least its current size as the
+            // number of containers at least doubles it.
             let containers = addresses_in_use(report).max(map.most);
             format!("weave options set --max-containers={containers}")
         }

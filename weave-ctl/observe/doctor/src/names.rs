@@ -23,7 +23,7 @@ impl PeerNicknames {
             .iter()
             .flat_map(|ipam| &ipam.entries)
             .map(|entry| (&entry.peer, &entry.nickname));
-        // The router's nicknames are more recent than those in the ring.
+        // Collect the router's nicknames last, so that they override the older ones in the ring.
         let mut nick: BTreeMap<String, String> = owners
             .chain(peers)
             .filter(|(_, nick)| !nick.is_empty())
@@ -60,7 +60,7 @@ impl PeerNicknames {
         }
     }
 
-    /// Returns a nickname that came with a peer name, or without one the name to show.
+    /// Returns `nickname`, or the result of `display` for the peer `name` if the nickname is empty.
     pub(super) fn or_display(&self, nickname: &str, name: &str) -> String {
         match nickname {
             "" => self.display(name),
@@ -68,7 +68,8 @@ impl PeerNicknames {
         }
     }
 
-    /// Unambiguous name for commands such as `rmpeer`.
+    /// Returns a name for the peer that is safe and unambiguous as an argument of a command such as
+    /// `rmpeer`.
     pub(super) fn argument(&self, name: &str) -> String {
         match self.nick.get(name).filter(|nick| {
             nick.chars()
@@ -81,8 +82,16 @@ impl PeerNicknames {
 }
 
 pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
-    let router = &view.report.router;
     let mut found = Vec::new();
+    name_collisions(view, &mut found);
+    duplicate_nicknames(view, &mut found);
+    short_id_conflicts(view, &mut found);
+    found
+}
+
+/// Reports other peers that use this host's peer name.
+fn name_collisions(view: &CheckInput<'_>, found: &mut Vec<Finding>) {
+    let router = &view.report.router;
 
     for collision in &router.collisions {
         let nick = match collision.nick_name.as_str() {
@@ -124,9 +133,12 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
         }
         found.push(finding);
     }
+}
 
+/// Reports nicknames that several peers use.
+fn duplicate_nicknames(view: &CheckInput<'_>, found: &mut Vec<Finding>) {
     for (nick, names) in &view.names.shared {
-        // A host that has joined again has the nickname of its revoked predecessor.
+        // Don't count revoked hosts: a host that joins again reuses its old nickname.
         let count = names.iter().filter(|name| !view.is_revoked(name)).count();
         if count < 2 {
             continue;
@@ -147,7 +159,11 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
                 .run("until then, give 'weave rmpeer' the internal name, as listed above"),
         });
     }
+}
 
+/// Reports peers that have the same short ID, which identifies a peer on the fast path.
+fn short_id_conflicts(view: &CheckInput<'_>, found: &mut Vec<Finding>) {
+    let router = &view.report.router;
     let mut ids: BTreeMap<u16, Vec<String>> = BTreeMap::new();
     // Zero is skipped, because the report also uses it for peers without a short ID.
     for peer in router.peers.iter().filter(|peer| peer.short_id != 0) {
@@ -164,8 +180,6 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
                 .temporary(),
         );
     }
-
-    found
 }
 
 fn name_collision(what: String) -> Finding {

@@ -7,7 +7,7 @@ use weave_types::address::Cidr;
 
 use super::{CheckInput, Finding, FindingCode, list};
 
-/// Use of the pool from which it is reported, in percent.
+/// Fill level at which the pool of subnets is reported, in percent.
 const NEARLY_FULL: u8 = 90;
 
 pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {

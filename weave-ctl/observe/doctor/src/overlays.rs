@@ -1,4 +1,5 @@
-//! Check for peers whose traffic does not use the fast path.
+//! Checks of the overlays that carry container traffic. They report a missing or failing fast path,
+//! and peers whose traffic falls back to the slower sleeve overlay or even to TCP.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,6 +64,24 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
         .fast_datapath
         .as_ref()
         .filter(|fast| !fast.is_available());
+    missing_fast_path(view, missing, &mut found);
+    missing_sleeve(view, &mut found);
+    peers_over_tcp(view, &mut found);
+
+    // If this host has no fast path at all, it is pointless to report each peer that is on sleeve.
+    if missing.is_none() {
+        peers_on_sleeve(view, &mut found);
+    }
+
+    found
+}
+
+/// Reports why this host has no fast path. `missing` is the fast path's state if it is unavailable.
+fn missing_fast_path(
+    view: &CheckInput<'_>,
+    missing: Option<&FastDatapath>,
+    found: &mut Vec<Finding>,
+) {
     match missing {
         Some(fast) if fast.is_disabled => found.push(
             Finding::note(FindingCode::FastPathOff, "this host was launched with --no-fastdp").why(
@@ -86,7 +105,11 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
         ),
         None => {}
     }
+}
 
+/// Reports that this host can't use the sleeve overlay.
+fn missing_sleeve(view: &CheckInput<'_>, found: &mut Vec<Finding>) {
+    let report = view.report;
     if let Some(why) = report
         .sleeve
         .as_ref()
@@ -99,7 +122,11 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
                 .run("fix the error above, then: weave restart"),
         );
     }
+}
 
+/// Reports neighbours whose frames go over TCP, because UDP doesn't reach them.
+fn peers_over_tcp(view: &CheckInput<'_>, found: &mut Vec<Finding>) {
+    let report = view.report;
     let over_tcp: Vec<_> = report
         .router
         .connections
@@ -111,6 +138,7 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
                 .is_some_and(|remote| remote.is_over_tcp)
         })
         .collect();
+
     if !over_tcp.is_empty() {
         let names: Vec<_> = over_tcp
             .iter()
@@ -156,15 +184,13 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
             )),
         );
     }
+}
 
-    // Without a fast path on this host, individual peers need no finding.
-    if missing.is_some() {
-        return found;
-    }
-
+/// Reports neighbours that stay on sleeve, with one finding for each reason.
+fn peers_on_sleeve(view: &CheckInput<'_>, found: &mut Vec<Finding>) {
     let mut stuck: BTreeMap<&Fallback, Vec<&RemotePeerStatus>> = BTreeMap::new();
     for remote in view.remotes() {
-        // TCP and relays have findings of their own.
+        // Skip peers that are reached over TCP or through a relay, which other checks report.
         let is_direct_udp = !remote.is_over_tcp && remote.relay.is_none();
         if remote.overlay == OverlayInUse::Sleeve
             && is_direct_udp
@@ -180,8 +206,6 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
             on_sleeve(view, reason, &remotes).about(remotes.iter().map(|remote| &remote.name)),
         );
     }
-
-    found
 }
 
 fn on_sleeve(view: &CheckInput<'_>, reason: &Fallback, remotes: &[&RemotePeerStatus]) -> Finding {

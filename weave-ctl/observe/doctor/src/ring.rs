@@ -21,8 +21,8 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     if let Some(ipam) = &view.report.ipam {
         conflicts(view, ipam, &mut found);
         lost_addresses(view, ipam, &mut found);
-        // Without a lease this host's ring may be outdated, and the finding about the lease says
-        // what to do.
+        // A host whose allocation is paused may have an outdated ring, so don't report missing owners.
+        // Another finding explains the pause and what to do about it.
         if !ipam.withheld {
             unreachable_owners(view, ipam, &mut found);
         }
@@ -51,7 +51,7 @@ fn conflicts(view: &CheckInput<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
                     .run("weave-ctl doctor --fix, here")
                     .fix(Fix::Adopt { peer })
             }
-            // The adoption is offered with another finding, and solves this conflict too.
+            // Offer no fix here: the finding about the peer to adopt has one, which solves this too.
             Some(_) => finding,
             None if view.is_weave_net(&conflict.peer) => finding
                 .run(format!(
@@ -71,8 +71,8 @@ fn conflicts(view: &CheckInput<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
 fn lost_addresses(view: &CheckInput<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     for lost in &ipam.lost {
         let address = &lost.address;
-        // Docker's plugin records an address as its own owner, so look up the container that has
-        // it.
+        // For addresses from Docker's plugin, `ident` is just the address itself. Look up the
+        // container that has the address to get a useful name.
         let holder = address
             .parse()
             .ok()
@@ -113,8 +113,8 @@ fn lost_addresses(view: &CheckInput<'_>, ipam: &Ipam, found: &mut Vec<Finding>) 
 }
 
 impl CheckInput<'_> {
-    /// Returns the step that removes a host for good. That leads to duplicate addresses if it still
-    /// runs.
+    /// Returns the advice for removing a host permanently. It stresses that the host must be gone,
+    /// because removing a host that is still running leads to duplicate addresses.
     pub(super) fn removal(&self, peer: &str) -> String {
         let name = self.names.argument(peer);
         let Some(cluster) = &self.report.cluster else {
@@ -184,18 +184,38 @@ fn ring_to_adopt<'a>(view: &CheckInput<'_>, ipam: &'a Ipam) -> Option<&'a str> {
     this_side_yields.then_some(first)
 }
 
+/// Part of the allocation range that belongs to one unreachable peer.
+#[derive(Default)]
+struct UnreachableSpace {
+    /// Number of addresses.
+    size: u64,
+    /// Time for which the peer has been unreachable, in seconds, if known.
+    since: Option<u64>,
+}
+
+/// Reports peers that own addresses but can't be reached.
 fn unreachable_owners(view: &CheckInput<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
-    let mut unreachable: BTreeMap<&str, (u64, Option<u64>)> = BTreeMap::new();
+    let mut unreachable: BTreeMap<&str, UnreachableSpace> = BTreeMap::new();
     for entry in ipam.entries.iter().filter(|entry| !entry.is_known_peer) {
-        let (size, since) = unreachable.entry(&entry.peer).or_default();
-        *size += entry.size;
-        *since = (*since).max(entry.unreachable_seconds);
+        let space = unreachable.entry(&entry.peer).or_default();
+        space.size += entry.size;
+        space.since = space.since.max(entry.unreachable_seconds);
     }
 
-    let expected = unreachable.extract_if(.., |name, _| view.may_be_absent(name));
-    let (revoked, ephemeral): (Vec<&str>, _) = expected
+    let expected: Vec<&str> = unreachable
+        .extract_if(.., |name, _| view.may_be_absent(name))
         .map(|(name, _)| name)
-        .partition(|name| view.is_revoked(name));
+        .collect();
+    expected_absences(view, expected, found);
+    if !unreachable.is_empty() {
+        unexpected_absences(view, ipam, unreachable, found);
+    }
+}
+
+/// Adds notes about owners that are absent because they are revoked or ephemeral.
+fn expected_absences(view: &CheckInput<'_>, owners: Vec<&str>, found: &mut Vec<Finding>) {
+    let (revoked, ephemeral): (Vec<&str>, Vec<&str>) =
+        owners.into_iter().partition(|name| view.is_revoked(name));
 
     if !revoked.is_empty() {
         let what = format!(
@@ -219,11 +239,16 @@ fn unreachable_owners(view: &CheckInput<'_>, ipam: &Ipam, found: &mut Vec<Findin
                 .run(run),
         );
     }
+}
 
-    if unreachable.is_empty() {
-        return;
-    }
-
+/// Reports owners that should be reachable. They share one finding if this host reaches no owner or
+/// has no connection at all, and otherwise get one each.
+fn unexpected_absences(
+    view: &CheckInput<'_>,
+    ipam: &Ipam,
+    unreachable: BTreeMap<&str, UnreachableSpace>,
+    found: &mut Vec<Finding>,
+) {
     let is_isolated = !view.report.router.has_connection();
     let total = ipam.range_num_ips.max(1);
     if unreachable.len() == owner_count(ipam) {
@@ -261,7 +286,7 @@ fn unreachable_owners(view: &CheckInput<'_>, ipam: &Ipam, found: &mut Vec<Findin
         return found.push(finding);
     }
 
-    for (name, (size, since)) in unreachable {
+    for (name, UnreachableSpace { size, since }) in unreachable {
         let since = since
             .map(|s| format!(" for {}", seconds(s)))
             .unwrap_or_default();

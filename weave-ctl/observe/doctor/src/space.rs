@@ -67,7 +67,8 @@ fn pending(ipam: &Ipam, found: &mut Vec<Finding>) {
     );
 }
 
-/// Number of free addresses of all reachable owners; `None` if an entry lacks the number.
+/// Returns the number of free addresses on all reachable owners, or `None` if some owner doesn't
+/// report that number.
 fn reachable_free(ipam: &Ipam) -> Option<u64> {
     ipam.entries
         .iter()
@@ -76,11 +77,30 @@ fn reachable_free(ipam: &Ipam) -> Option<u64> {
         .sum()
 }
 
-/// Free and total number of addresses in the default subnet, without its first and last address,
-/// which are never allocated.
-fn default_subnet(ipam: &Ipam) -> Option<(u64, u64)> {
+/// Number of free addresses in a range, and the size of that range.
+#[derive(Clone, Copy)]
+struct FreeSpace {
+    free: u64,
+    total: u64,
+}
+
+impl FreeSpace {
+    /// Returns whether no address is free, or less than a tenth will be once `returning` more
+    /// addresses have been freed.
+    fn is_low(self, returning: u64) -> bool {
+        let soon_free = self.free.saturating_add(returning);
+        self.free == 0 || soon_free.saturating_mul(10) < self.total
+    }
+}
+
+/// Returns the free space in the default subnet. The subnet's first and last addresses are never
+/// allocated, so they don't count.
+fn default_subnet(ipam: &Ipam) -> Option<FreeSpace> {
     let subnet: Cidr = ipam.default_subnet.parse().ok()?;
-    Some((ipam.default_subnet_free?, subnet.host_range().size().into()))
+    Some(FreeSpace {
+        free: ipam.default_subnet_free?,
+        total: subnet.host_range().size().into(),
+    })
 }
 
 fn free_space(view: &CheckInput<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
@@ -93,16 +113,17 @@ fn free_space(view: &CheckInput<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     } else {
         reachable_free(ipam)
     };
-    let whole = whole.map(|free| (free, ipam.range_num_ips));
+    let whole = whole.map(|free| FreeSpace {
+        free,
+        total: ipam.range_num_ips,
+    });
 
-    // These addresses are about to be taken over, and another finding reports them until then.
+    // The addresses of revoked hosts will soon be taken over, so count them as free. Another finding
+    // reports them until then.
     let returning = view.addresses_of_revoked_hosts();
-    let is_low = |&(free, total): &(u64, u64)| {
-        let soon_free = free.saturating_add(returning);
-        free == 0 || soon_free.saturating_mul(10) < total
-    };
-    let subnet = default_subnet(ipam).filter(is_low);
-    let Some((free, total)) = subnet.or(whole.filter(is_low)) else {
+    let subnet = default_subnet(ipam).filter(|space| space.is_low(returning));
+    let whole = whole.filter(|space| space.is_low(returning));
+    let Some(FreeSpace { free, total }) = subnet.or(whole) else {
         return;
     };
 

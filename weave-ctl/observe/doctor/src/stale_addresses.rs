@@ -7,9 +7,9 @@ use super::containers::RECENT;
 use super::{CheckInput, Finding, FindingCode, seconds};
 use crate::facts::FailedAttempt;
 
-/// Time after a name has moved in which any client may still use its old address, in seconds.
+/// Time after a name has moved during which it is normal to use its old address, in seconds.
 const GRACE: i64 = 5;
-/// Maximum number of findings. A scanner tries every address.
+/// Maximum number of findings. Without a limit, a port scanner would cause one for every address.
 const MAX_FINDINGS: usize = 10;
 
 pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
@@ -30,7 +30,8 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     found
 }
 
-/// Returns `None` if restarting the client would not help.
+/// Explains a failed attempt as the use of an outdated address. Returns `None` if restarting the
+/// client would not help.
 fn explain(attempt: &FailedAttempt, dns: &Dns) -> Option<Finding> {
     let FailedAttempt {
         container, address, ..
@@ -50,7 +51,8 @@ fn explain(attempt: &FailedAttempt, dns: &Dns) -> Option<Finding> {
         return None;
     }
 
-    // WeaveDNS keeps a deleted name for only half an hour.
+    // WeaveDNS forgets a deleted name after half an hour, so an address without any entry may still
+    // have belonged to a service.
     let finding = if entries.is_empty() {
         let what =
             format!("{container} has tried to reach {address} {ago} ago, which no container has");

@@ -34,7 +34,7 @@ pub const HEADINGS: [(Severity, &str); 3] = [
     (Severity::Note, "NOTES\n"),
 ];
 
-/// Returns the findings of a severity that follow from no other.
+/// Returns the findings of this severity that are not caused by any other finding.
 fn root_causes(findings: &[Finding], severity: Severity) -> Vec<&Finding> {
     findings
         .iter()
@@ -128,7 +128,7 @@ fn summary(findings: &[Finding]) -> String {
 /// Existing keys never change; new ones may be added.
 ///
 /// # Errors
-/// None in practice, as the object has only strings and numbers.
+/// Never fails in practice, because the object contains only strings and numbers.
 pub fn for_scripts(
     findings: &[Finding],
     fixed: Option<&[String]>,

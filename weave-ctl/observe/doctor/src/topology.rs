@@ -1,4 +1,6 @@
-//! Checks of the connections between all peers, as the peers report them.
+//! Checks of the cluster's topology, based on the list of connections that each peer publishes. They
+//! find connections that only one side reports, a host at its connection limit, and peers that are
+//! only reachable through a relay or not at all.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -153,8 +155,18 @@ fn relayed_neighbours(view: &CheckInput<'_>, found: &mut Vec<Finding>) {
     found.extend(relay_notes(relayed, &remedy));
 }
 
-/// Reports peers to which this host has no direct connection.
-fn unconnected(view: &CheckInput<'_>, found: &mut Vec<Finding>) {
+/// Peers that this host has no direct path to, each with a description for the finding.
+struct UnconnectedPeers<'a> {
+    /// Peers whose frames other hosts forward hop by hop.
+    relayed: Vec<String>,
+    /// Peers whose frames go through a relay with end-to-end encryption.
+    sealed: Relayed,
+    /// Names and descriptions of the peers that frames don't reach at all.
+    cut_off: Vec<(&'a String, String)>,
+}
+
+/// Sorts the peers without a direct path by how their frames travel.
+fn find_unconnected<'a>(view: &CheckInput<'a>) -> UnconnectedPeers<'a> {
     let router = &view.report.router;
     let neighbours: BTreeSet<&str> = view.remotes().map(|remote| remote.name.as_str()).collect();
     let via: BTreeMap<&str, &str> = router
@@ -206,6 +218,22 @@ fn unconnected(view: &CheckInput<'_>, found: &mut Vec<Finding>) {
         }
     }
 
+    UnconnectedPeers {
+        relayed,
+        sealed,
+        cut_off,
+    }
+}
+
+/// Reports peers to which this host has no direct connection.
+fn unconnected(view: &CheckInput<'_>, found: &mut Vec<Finding>) {
+    let router = &view.report.router;
+    let UnconnectedPeers {
+        relayed,
+        sealed,
+        cut_off,
+    } = find_unconnected(view);
+
     if !cut_off.is_empty() {
         let (peers, cut_off): (Vec<_>, Vec<_>) = cut_off.into_iter().unzip();
         found.push(
@@ -217,7 +245,7 @@ fn unconnected(view: &CheckInput<'_>, found: &mut Vec<Finding>) {
         );
     }
 
-    // NAT is worth a note only if it may explain a detour.
+    // Only mention NAT if some traffic is relayed, as NAT may be the reason.
     if !router.translated_addresses.is_empty() && (!sealed.is_empty() || !relayed.is_empty()) {
         let seen: Vec<_> = router
             .translated_addresses
@@ -299,7 +327,9 @@ mod tests {
                 vec!["b".to_owned(), "c".to_owned()],
             ),
         ]);
+
         let notes = relay_notes(relayed, "open a port");
+
         assert_eq!(notes[0].run, ["weave status paths"]);
         assert_eq!(notes[1].run, ["weave status paths", "open a port"]);
         assert_eq!(

@@ -105,7 +105,7 @@ fn dropped(drops: &RisingDrops) -> Option<Finding> {
     let step = match reason.trim_start_matches("xdp_") {
         // Nothing is lost: these frames are not meant to leave the host.
         "spanning_tree" | "local_destination" => return None,
-        // Senders find the speed and the MTU of a path by losing packets.
+        // These drops are normal, as senders discover a path's speed and MTU through packet loss.
         "busy" | "path_mtu" | "special_rate" => {
             return Some(Finding::note(FindingCode::DropsRising, what));
         }

@@ -9,7 +9,7 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let mut weave_net_peers = Vec::new();
     let mut others: BTreeMap<&str, Vec<String>> = BTreeMap::new();
 
-    // Only Weave Net's report lacks `process`, and that report does not say what the peers run.
+    // A report without `process` comes from Weave Net, which doesn't say what its peers run.
     if view.report.process.is_none() {
         return found;
     }

@@ -1,5 +1,5 @@
-//! Check for a Compose service that has a volume, and runs on several hosts. Its name in WeaveDNS
-//! shows where it runs.
+//! Check for a Compose service that has a volume but runs on several hosts, so that its data is
+//! split. The service's entries in WeaveDNS show on which hosts it runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,7 +40,7 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     found.into_values().collect()
 }
 
-/// Returns `PROJECT/SERVICE` and the peers on which it runs, if they are several.
+/// Returns `PROJECT/SERVICE` and the peers on which it runs, if there is more than one.
 fn spread<'a>(local: &ServiceVolume, dns: &'a Dns) -> Option<(String, BTreeSet<&'a str>)> {
     let domain = dns.domain.trim_end_matches('.');
     let named: Vec<_> = dns
@@ -88,6 +88,7 @@ mod tests {
             tombstone,
             ..DnsEntry::default()
         };
+
         for (other, is_split) in [
             (entry("h2", "shop", 0), true),
             (entry("h1", "shop", 0), false),

@@ -1,32 +1,71 @@
-//! Reduces the findings of all hosts to their causes, for `weave doctor --all`. No I/O.
+//! Reduces the findings of all hosts to their root causes, for `weave doctor --all`. One fault often
+//! produces findings on many hosts. `ClusterView::causes` follows each finding to the one that
+//! explains it, and merges those into one `RootCause` each. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::Serialize;
-use weave_doctor::{FindingCode, subjects_overlap};
+use weave_doctor::{FindingCode, Severity, subjects_overlap};
 
 use crate::merge::some_of;
 use crate::messages::{ClusterView, Finding, Host};
 
-/// Longest chain of causes that is followed. Other hosts supply the links, which might form a
-/// cycle.
+/// Maximum length of a chain of causes. The links come from other hosts and could form a cycle, so
+/// following them needs a limit.
 const MAX_DEPTH: usize = 8;
-/// Most duplicate addresses that are reported. They usually have one cause.
+/// Maximum number of duplicate addresses that are reported. They usually all have the same cause.
 const MAX_DUPLICATES: usize = 5;
 
-/// Finding that follows from no other.
+/// Finding that is not caused by any other finding.
 #[derive(Debug, Serialize)]
 pub struct RootCause {
     #[serde(flatten)]
     pub finding: Finding,
-    /// Nicknames of the hosts that report it. The text is that of the first.
+    /// Nicknames of the hosts that report the finding. Its text comes from the first of them.
     pub hosts: Vec<String>,
-    /// IDs of the findings that follow from it, each with the hosts that report it.
+    /// IDs of the findings that this one causes, each with the hosts that report it.
     pub effects: BTreeMap<String, BTreeSet<String>>,
 }
 
-type Reported<'a> = (&'a Host, &'a Finding);
+/// A finding, and the host that reports it.
+#[derive(Clone, Copy)]
+struct Reported<'a> {
+    host: &'a Host,
+    finding: &'a Finding,
+}
+
+/// Identity of a root cause. Findings with equal keys are merged.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct CauseKey<'a> {
+    severity: Severity,
+    id: &'a str,
+    shared_cause: &'a str,
+    subjects: Option<&'a Vec<String>>,
+    /// The reporting peer, if the finding is about a pair of hosts.
+    other_end: Option<&'a String>,
+    description: Option<&'a String>,
+}
+
+impl<'a> Reported<'a> {
+    fn key(self) -> CauseKey<'a> {
+        let Self { host, finding } = self;
+        // Findings about the same subject are worded differently on each host (ages, counts), so only
+        // compare the text of findings that concern just the reporting host.
+        let is_shared = !finding.subjects.is_empty()
+            || finding.code().is_some_and(FindingCode::is_cluster_wide);
+        let is_mutual = finding.code().is_some_and(FindingCode::is_mutual);
+
+        CauseKey {
+            severity: finding.severity(),
+            id: &finding.id,
+            shared_cause: &finding.shared_cause,
+            subjects: finding.shared_cause.is_empty().then_some(&finding.subjects),
+            other_end: is_mutual.then_some(&host.peer),
+            description: (!is_shared).then_some(&finding.what),
+        }
+    }
+}
 
 impl ClusterView {
     /// Returns each cause once, the worst first.
@@ -35,34 +74,16 @@ impl ClusterView {
         let mut causes = BTreeMap::new();
         for host in &self.hosts {
             for finding in &host.findings {
-                let chain =
-                    std::iter::successors(Some((host, finding)), |effect| self.cause_of(*effect));
-                let (origin, root) = chain.take(MAX_DEPTH).last().unwrap_or((host, finding));
+                let reported = Reported { host, finding };
+                let chain = std::iter::successors(Some(reported), |effect| self.cause_of(*effect));
+                let root = chain.take(MAX_DEPTH).last().unwrap_or(reported);
 
-                // Descriptions of the same subject differ in ages and counts.
-                let is_shared = !root.subjects.is_empty()
-                    || root.code().is_some_and(FindingCode::is_cluster_wide);
-                let description = (!is_shared).then_some(&root.what);
-                let other_end = root
-                    .code()
-                    .is_some_and(FindingCode::is_mutual)
-                    .then_some(&origin.peer);
-                let subjects = root.shared_cause.is_empty().then_some(&root.subjects);
-                let key = (
-                    root.severity(),
-                    &root.id,
-                    &root.shared_cause,
-                    subjects,
-                    other_end,
-                    description,
-                );
-
-                let cause = causes.entry(key).or_insert_with(|| RootCause {
-                    finding: root.clone(),
-                    hosts: vec![origin.name.clone()],
+                let cause = causes.entry(root.key()).or_insert_with(|| RootCause {
+                    finding: root.finding.clone(),
+                    hosts: vec![root.host.name.clone()],
                     effects: BTreeMap::new(),
                 });
-                if finding.id != root.id {
+                if finding.id != root.finding.id {
                     cause
                         .effects
                         .entry(finding.id.clone())
@@ -89,8 +110,8 @@ impl ClusterView {
         causes
     }
 
-    /// Compares the addresses of containers. A host by itself knows only those with names in
-    /// WeaveDNS, which a swarm lacks.
+    /// Finds addresses that containers on several hosts have. A single host can only detect this for
+    /// containers with names in WeaveDNS, and the containers of a Docker swarm have none.
     fn duplicate_addresses(&self) -> Vec<RootCause> {
         let mut users = BTreeMap::<IpAddr, BTreeMap<&str, &str>>::new();
         for host in &self.hosts {
@@ -164,12 +185,19 @@ impl ClusterView {
 
     /// Returns the finding that explains this one, on the same host or on the peer that it is
     /// about.
-    fn cause_of<'a>(&'a self, (host, effect): Reported<'a>) -> Option<Reported<'a>> {
+    fn cause_of<'a>(&'a self, reported: Reported<'a>) -> Option<Reported<'a>> {
+        let Reported {
+            host,
+            finding: effect,
+        } = reported;
         if let Some(cause) = host.findings.iter().find(|finding| {
             effect.follows_from.contains(&finding.id)
                 && subjects_overlap(&finding.subjects, &effect.subjects)
         }) {
-            return Some((host, cause));
+            return Some(Reported {
+                host,
+                finding: cause,
+            });
         }
 
         let code = effect.code()?;
@@ -180,18 +208,26 @@ impl ClusterView {
 
         peer.findings
             .iter()
-            .find(|&theirs| explains_on_peer((peer, theirs), (host, effect), code))
-            .map(|cause| (peer, cause))
+            .map(|finding| Reported {
+                host: peer,
+                finding,
+            })
+            .find(|candidate| explains_on_peer(*candidate, reported, code))
     }
 }
 
-/// Returns whether a finding on a peer explains the finding `effect`, with the code `code`, that
-/// `host` has about that peer.
-fn explains_on_peer(
-    (peer, theirs): Reported<'_>,
-    (host, effect): Reported<'_>,
-    code: FindingCode,
-) -> bool {
+/// Returns whether `candidate`, a finding on a peer, explains `reported`, which is another host's
+/// finding about that peer. `code` is the code of `reported`.
+fn explains_on_peer(candidate: Reported<'_>, reported: Reported<'_>, code: FindingCode) -> bool {
+    let Reported {
+        host: peer,
+        finding: theirs,
+    } = candidate;
+    let Reported {
+        host,
+        finding: effect,
+    } = reported;
+
     if theirs.id != effect.id {
         let is_cause = theirs
             .code()
@@ -200,7 +236,8 @@ fn explains_on_peer(
         return is_cause && concerns_host && theirs.severity() <= effect.severity();
     }
 
-    // The fault is more likely at a host that has it with several peers. Names break the tie.
+    // Both hosts report the same problem about each other. Blame the peer if it has the problem with
+    // several hosts, and otherwise whichever has the lower name.
     let is_preferred = theirs.subjects.len() > 1 || peer.peer < host.peer;
     code.is_mutual() && theirs.subjects.contains(&host.peer) && is_preferred
 }
@@ -227,8 +264,11 @@ mod tests {
                 ..Host::default()
             });
         }
-        let line = |cause: &RootCause| format!("{} on {}", cause.finding.id, cause.hosts.join(" "));
-        view.causes().iter().map(line).collect()
+
+        view.causes()
+            .iter()
+            .map(|cause| format!("{} on {}", cause.finding.id, cause.hosts.join(" ")))
+            .collect()
     }
 
     #[test]
@@ -246,9 +286,11 @@ mod tests {
                 ..Host::default()
             });
         }
+
         let found = view.causes();
         assert_eq!(found.len(), 1);
         assert_eq!(found[0].hosts, ["a", "c"]);
+
         view.hosts[0].findings.push(found[0].finding.clone());
         assert_eq!(view.causes().len(), 1);
     }
@@ -266,6 +308,7 @@ mod tests {
             };
             view.causes().len()
         };
+
         assert_eq!(count(["weave.local.", "Weave.Local.", ""]), 0);
         assert_eq!(count(["weave.local.", "weave.local.", "other."]), 1);
     }
@@ -285,6 +328,7 @@ mod tests {
                 ..Host::default()
             });
         }
+
         assert_eq!(view.causes().len(), 2);
     }
 
@@ -294,6 +338,7 @@ mod tests {
             causes(&[("a", "mtu-differs", ""), ("b", "mtu-differs", "")]),
             ["mtu-differs on a b"]
         );
+
         let stuck = "stuck-on-sleeve";
         assert_eq!(
             causes(&[("a", stuck, "b"), ("b", stuck, "a")]),

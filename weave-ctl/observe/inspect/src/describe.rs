@@ -1,4 +1,6 @@
-//! Descriptions of this host and of the others, from its report and its containers. No I/O.
+//! Builds this host's answer to a cluster query. `host` turns the status report and the policy's
+//! view of the containers into a `Host`. `others` and `elsewhere` supply what this host knows about
+//! hosts that don't answer. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -13,22 +15,9 @@ use crate::messages::{
     Container, ContainerState, End, Host, Kind, Link, PathKind, Silence, Silent,
 };
 
-/// Describes this host, without its aggregates.
+/// Describes this host, except for its traffic, which the recorder adds.
 pub(crate) fn host(report: &Report, world: &World) -> Host {
     let router = &report.router;
-    let names = dns_names(report);
-
-    let mut containers = BTreeMap::<End, Vec<IpAddr>>::new();
-    for port in world.ports.values().filter(|port| port.secondary.is_none()) {
-        let end = port
-            .workload
-            .as_deref()
-            .map(End::of)
-            .or_else(|| Some(End::named(Kind::Container, port.addresses.first()?)));
-        if let Some(end) = end {
-            containers.entry(end).or_default().extend(&port.addresses);
-        }
-    }
 
     let own = report
         .ipam
@@ -54,14 +43,7 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
                 .ipam
                 .as_ref()
                 .map_or(1, |ipam| ipam.range_num_ips.max(1)) as f64,
-        containers: containers
-            .into_iter()
-            .map(|(end, addresses)| Container {
-                published: published_ports(world, &addresses),
-                state: ContainerState::Running,
-                ..container(end, &router.nick_name, addresses, &names)
-            })
-            .collect(),
+        containers: local_containers(report, world),
         links: router
             .connections
             .iter()
@@ -90,6 +72,32 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
     }
 }
 
+/// Describes the containers that are attached on this host.
+fn local_containers(report: &Report, world: &World) -> Vec<Container> {
+    let names = dns_names(report);
+
+    let mut containers = BTreeMap::<End, Vec<IpAddr>>::new();
+    for port in world.ports.values().filter(|port| port.secondary.is_none()) {
+        let end = port
+            .workload
+            .as_deref()
+            .map(End::of)
+            .or_else(|| Some(End::named(Kind::Container, port.addresses.first()?)));
+        if let Some(end) = end {
+            containers.entry(end).or_default().extend(&port.addresses);
+        }
+    }
+
+    containers
+        .into_iter()
+        .map(|(end, addresses)| Container {
+            published: published_ports(world, &addresses),
+            state: ContainerState::Running,
+            ..container(end, &report.router.nick_name, addresses, &names)
+        })
+        .collect()
+}
+
 /// Returns the addresses of this host on the weave network, followed by the IPv6 addresses that
 /// they imply.
 fn host_addresses(report: &Report, world: &World) -> Vec<IpAddr> {
@@ -111,7 +119,7 @@ fn host_addresses(report: &Report, world: &World) -> Vec<IpAddr> {
     all
 }
 
-/// Returns [`Container::published`] of the container with these addresses.
+/// Returns the ports that Docker publishes for the container with these addresses, as text.
 fn published_ports(world: &World, addresses: &[IpAddr]) -> Vec<String> {
     let texts: BTreeSet<_> = world
         .published
@@ -133,14 +141,14 @@ fn published_ports(world: &World, addresses: &[IpAddr]) -> Vec<String> {
 pub struct Attachment {
     /// ID of the container.
     pub id: String,
-    /// Its name, namespace and labels.
+    /// Name, namespace and labels of the container.
     pub workload: Workload,
-    /// All names that its runtime gives it.
+    /// All names that the runtime gives the container.
     pub aliases: Vec<String>,
     pub state: ContainerState,
     /// All addresses of the interface.
     pub addresses: Vec<IpAddr>,
-    /// Those among them that come from the container's predecessors.
+    /// The subset of `addresses` that was inherited from containers that this one has replaced.
     pub inherited: Vec<IpAddr>,
 }
 
@@ -156,7 +164,7 @@ pub(crate) fn add_attachment(host: &mut Host, attachment: Attachment) {
     } = attachment;
 
     if state == ContainerState::Stopped {
-        // A container has a record for each of its interfaces.
+        // There is one attachment per interface, so skip a container that is already listed.
         if !id.is_empty() && host.containers.iter().any(|container| container.id == id) {
             return;
         }
@@ -188,7 +196,8 @@ pub(crate) fn add_attachment(host: &mut Host, attachment: Attachment) {
     }
 }
 
-/// Marks the containers that this host, if it is ephemeral, keeps from using their addresses.
+/// Marks the containers that this host has disconnected because it has no lease, or because it has
+/// lost one of their addresses.
 pub(crate) fn mark_disconnected(host: &mut Host, report: &Report) {
     let Some(ipam) = &report.ipam else { return };
     let lost: BTreeSet<IpAddr> = ipam
@@ -327,11 +336,10 @@ fn link(connection: &Connection) -> Option<(String, Link)> {
     Some((remote.name.clone(), link))
 }
 
-/// Returns all other hosts that this one knows of, each with the reason that it has unless it
-/// answers.
+/// Returns all other known hosts, each with the reason to show if it doesn't answer the query.
 pub(crate) fn others(report: &Report, own: &Host) -> Vec<Silent> {
-    // A revoked host stays in the ring until an admin has taken its addresses over. A new key may
-    // have its name.
+    // Leave out revoked hosts, which stay in the ring until an admin has taken over their addresses.
+    // But keep a name that a current member has reused.
     let roster = report.cluster.iter().flat_map(|cluster| &cluster.hosts);
     let mut excluded: BTreeSet<_> = roster.clone().map(|host| &host.name).collect();
     for member in roster.filter(|host| !host.role.is_excluded()) {
@@ -387,7 +395,8 @@ fn ring_owner(report: &Report, address: IpAddr) -> Option<&str> {
     Some(&entry.peer)
 }
 
-/// Returns the containers of `silent` hosts, from their labels and from WeaveDNS.
+/// Returns the containers of the hosts that didn't answer, as far as this host knows them from their
+/// gossiped labels and from WeaveDNS.
 pub(crate) fn elsewhere(report: &Report, world: &World, silent: &[Silent]) -> Vec<Container> {
     if silent.is_empty() {
         return Vec::new();
@@ -440,6 +449,7 @@ mod tests {
             addresses: vec![old, new],
             ..Container::default()
         });
+
         for state in [ContainerState::Paused, ContainerState::Stopped] {
             let attachment = Attachment {
                 state,
@@ -449,11 +459,13 @@ mod tests {
             };
             add_attachment(&mut host, attachment);
         }
-        let listed = host
+
+        let listed: Vec<_> = host
             .containers
             .iter()
-            .map(|one| format!("{} {:?}", one.state, one.addresses));
-        assert_eq!(Vec::from_iter(listed), ["paused [10.32.0.2]", "stopped []"]);
+            .map(|container| format!("{} {:?}", container.state, container.addresses))
+            .collect();
+        assert_eq!(listed, ["paused [10.32.0.2]", "stopped []"]);
         assert!(host.containers[0].has_address(old));
     }
 }

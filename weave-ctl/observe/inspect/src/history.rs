@@ -1,4 +1,6 @@
-//! Aggregates of the last hour, with the names that their addresses had. No I/O.
+//! The last hour of traffic on this host. An *aggregate* sums up all connections from one client to
+//! one port of a server. `AggregateHistory` stores them by minute, under the names that the two ends
+//! had at the time. This module does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,12 +10,14 @@ use crate::messages::{End, FlowAggregate, Kind};
 
 /// Time for which aggregates are kept, in seconds.
 pub const KEPT: u64 = 3600;
-/// Maximum number of aggregates of one client, and of all.
-const MAX_AGGREGATES: (usize, usize) = (1024, 8192);
-/// Maximum number of names for which lost connections are counted.
-const MAX_LOSERS: usize = 64;
+/// Maximum number of aggregates of one client.
+const MAX_PER_CLIENT: usize = 1024;
+/// Maximum number of aggregates of all clients together.
+const MAX_AGGREGATES: usize = 8192;
+/// Maximum number of containers for which discarded connections are counted separately.
+const MAX_LOST_NAMES: usize = 64;
 
-/// Client, server, port, verdict and the counting end.
+/// Identity of an aggregate: client, server, port, verdict, and which end counted it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct HistoryKey {
     from: End,
@@ -28,8 +32,8 @@ struct FlowHistory {
     probes: u64,
     answered: bool,
     is_counted_by_pods: bool,
-    /// Connections and bytes of each minute that had any.
-    minutes: VecDeque<(u32, u32, u64)>,
+    /// Counts for each minute that had traffic, oldest first.
+    minutes: VecDeque<MinuteCounts>,
     /// Time of the last packet, in seconds.
     seen: u64,
     rule: Option<String>,
@@ -37,17 +41,31 @@ struct FlowHistory {
     near_miss: Option<String>,
 }
 
-/// Aggregates by their client, so that a client with too many only displaces its own. All outside
-/// addresses count as one client.
+/// Traffic of one aggregate during one minute.
+struct MinuteCounts {
+    minute: u32,
+    connections: u32,
+    bytes: u64,
+}
+
+/// Connections of one container that were discarded for lack of room.
+#[derive(Default)]
+struct LostConnections {
+    count: u64,
+    /// Time of the latest loss, in seconds.
+    at: u64,
+}
+
+/// Recent aggregates, grouped by client, so that a client with too many only displaces its own. All
+/// addresses outside the cluster count as one client.
 #[derive(Default)]
 pub(crate) struct AggregateHistory {
-    /// Most clients have one or two aggregates, and a map reserves room for eleven: boxes keep that
-    /// small.
+    /// Keys and values are boxed to save memory: most clients have one or two aggregates, but a
+    /// `BTreeMap` node always allocates room for eleven.
     clients: BTreeMap<Option<End>, BTreeMap<Box<HistoryKey>, Box<FlowHistory>>>,
     len: usize,
-    /// Number of connections that were not kept, and the time of the last, by the name of a
-    /// container.
-    lost: BTreeMap<String, (u64, u64)>,
+    /// Discarded connections, by container name.
+    lost: BTreeMap<String, LostConnections>,
 }
 
 impl AggregateHistory {
@@ -65,8 +83,8 @@ impl AggregateHistory {
 
         let own = self.clients.get(&client);
         if !own.is_some_and(|own| own.contains_key(&key)) {
-            let is_full = own.is_some_and(|own| own.len() >= MAX_AGGREGATES.0);
-            if is_full || self.len >= MAX_AGGREGATES.1 {
+            let is_full = own.is_some_and(|own| own.len() >= MAX_PER_CLIENT);
+            if is_full || self.len >= MAX_AGGREGATES {
                 let victim = if is_full {
                     client.clone()
                 } else {
@@ -99,27 +117,30 @@ impl AggregateHistory {
 
         let minute = (now / 60) as u32;
         let connections = u32::try_from(aggregate.connections).unwrap_or(u32::MAX);
-        match record.minutes.back_mut().filter(|last| last.0 == minute) {
+        match record
+            .minutes
+            .back_mut()
+            .filter(|last| last.minute == minute)
+        {
             Some(last) => {
-                *last = (
-                    minute,
-                    last.1.saturating_add(connections),
-                    last.2 + aggregate.bytes,
-                )
+                last.connections = last.connections.saturating_add(connections);
+                last.bytes += aggregate.bytes;
             }
-            None => record
-                .minutes
-                .push_back((minute, connections, aggregate.bytes)),
+            None => record.minutes.push_back(MinuteCounts {
+                minute,
+                connections,
+                bytes: aggregate.bytes,
+            }),
         }
     }
 
-    /// Returns the client with the most aggregates; `None` stands for the outside addresses.
+    /// Returns the client with the most aggregates. `None` means the addresses outside the cluster.
     fn largest_client(&self) -> Option<End> {
         let (client, _) = self.clients.iter().max_by_key(|(_, all)| all.len())?;
         client.clone()
     }
 
-    /// Removes the aggregate of a client that has been used least.
+    /// Removes a client's least used aggregate, and counts its connections as lost.
     fn evict(&mut self, now: u64, client: &Option<End>) {
         let Some(all) = self.clients.get_mut(client) else {
             return;
@@ -134,17 +155,21 @@ impl AggregateHistory {
             let name = client
                 .as_ref()
                 .map_or_else(|| key.to.to_string(), End::to_string);
-            let connections = record.minutes.iter().map(|minute| u64::from(minute.1));
+            let connections = record
+                .minutes
+                .iter()
+                .map(|counts| u64::from(counts.connections));
             self.add_lost(now, name, connections.sum());
         }
     }
 
     pub(crate) fn add_lost(&mut self, now: u64, mut name: String, connections: u64) {
-        if self.lost.len() >= MAX_LOSERS && !self.lost.contains_key(&name) {
+        if self.lost.len() >= MAX_LOST_NAMES && !self.lost.contains_key(&name) {
             name = "other containers".to_owned();
         }
         let lost = self.lost.entry(name).or_default();
-        *lost = (lost.0 + connections, now);
+        lost.count += connections;
+        lost.at = now;
     }
 
     /// Forgets what is older than [`KEPT`].
@@ -153,18 +178,19 @@ impl AggregateHistory {
             all.retain(|_, record| {
                 record
                     .minutes
-                    .retain(|(minute, ..)| (u64::from(*minute) + 1) * 60 + KEPT > now);
+                    .retain(|counts| (u64::from(counts.minute) + 1) * 60 + KEPT > now);
                 !record.minutes.is_empty()
             });
         }
 
         self.clients.retain(|_, all| !all.is_empty());
         self.len = self.clients.values().map(BTreeMap::len).sum();
-        self.lost.retain(|_, (_, at)| *at + KEPT > now);
+        self.lost.retain(|_, lost| lost.at + KEPT > now);
     }
 
-    /// Returns the aggregates that were used in the last `seconds`, with the counts of all minutes
-    /// that this time touches, and a sentence for each container that had too many.
+    /// Returns the aggregates that had traffic in the last `seconds`, with their counts for that period
+    /// (rounded out to whole minutes). Also returns a warning for each container whose connections were
+    /// discarded.
     pub(crate) fn since(&self, now: u64, seconds: u64) -> (Vec<FlowAggregate>, Vec<String>) {
         let start = now.saturating_sub(seconds);
 
@@ -184,7 +210,7 @@ impl AggregateHistory {
             let minutes = record
                 .minutes
                 .iter()
-                .filter(|minute| u64::from(minute.0) >= start / 60);
+                .filter(|counts| u64::from(counts.minute) >= start / 60);
 
             FlowAggregate {
                 from,
@@ -195,8 +221,11 @@ impl AggregateHistory {
                 probes: record.probes,
                 answered: record.answered,
                 is_counted_by_pods: record.is_counted_by_pods,
-                connections: minutes.clone().map(|minute| u64::from(minute.1)).sum(),
-                bytes: minutes.map(|minute| minute.2).sum(),
+                connections: minutes
+                    .clone()
+                    .map(|counts| u64::from(counts.connections))
+                    .sum(),
+                bytes: minutes.map(|counts| counts.bytes).sum(),
                 idle_seconds: now - record.seen,
                 rule: record.rule.clone(),
                 is_audit: record.is_audit,
@@ -204,8 +233,8 @@ impl AggregateHistory {
             }
         });
 
-        let lost = self.lost.iter().filter(|(_, (_, at))| *at >= start);
-        let lost = lost.map(|(name, (count, _))| {
+        let lost = self.lost.iter().filter(|(_, lost)| lost.at >= start);
+        let lost = lost.map(|(name, LostConnections { count, .. })| {
             format!(
                 "{count} connections from or to {name} are left out: too many addresses or ports"
             )
@@ -219,8 +248,8 @@ impl AggregateHistory {
 pub(crate) mod tests {
     use super::*;
 
-    /// Returns one allowed TCP connection between containers of the namespace `shop`, whose service
-    /// is their name up to `-`.
+    /// Returns one allowed TCP connection between two containers in the namespace `shop`. Each
+    /// container's service is the part of its name before the first `-`.
     pub(crate) fn aggregate(from: &str, to: &str, number: u16) -> FlowAggregate {
         let end = |name: &str| {
             let service = name.split('-').next().unwrap_or(name).to_owned();
@@ -234,6 +263,7 @@ pub(crate) mod tests {
                 ..End::default()
             }
         };
+
         FlowAggregate {
             is_audit: false,
             from: end(from),
@@ -261,6 +291,7 @@ pub(crate) mod tests {
         for now in [0, 30, 600, 3000] {
             history.add(now, aggregate("web", "db", 5432), 0);
         }
+
         let count = |history: &AggregateHistory, now, seconds| {
             history
                 .since(now, seconds)
@@ -269,12 +300,15 @@ pub(crate) mod tests {
                 .map(|aggregate| aggregate.connections)
                 .sum::<u64>()
         };
+
         assert_eq!(
             [3600, 2500, 60, 5].map(|seconds| count(&history, 3010, seconds)),
             [4, 2, 1, 0]
         );
+
         history.expire(3700);
         assert_eq!(count(&history, 3700, u64::MAX), 2);
+
         history.expire(7000);
         assert!(history.clients.is_empty() && history.len == 0);
     }
@@ -288,8 +322,9 @@ pub(crate) mod tests {
             history.add(1, aggregate(&format!("scanner-{scanner}"), "db", port), 0);
         }
         history.add(2, aggregate("late", "db", 5432), 0);
+
         let (aggregates, lost) = history.since(2, KEPT);
-        assert_eq!((aggregates.len(), lost.len()), (MAX_AGGREGATES.1, 9));
+        assert_eq!((aggregates.len(), lost.len()), (MAX_AGGREGATES, 9));
         assert!(["web", "late"].iter().all(|name| {
             aggregates
                 .iter()

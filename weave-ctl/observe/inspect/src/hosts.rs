@@ -1,4 +1,6 @@
-//! The hosts of a cluster with the path to each, for `weave hosts`. No I/O.
+//! The table that `weave hosts` prints. `list` merges the hosts known from the address ring, the
+//! topology and the roster into one `HostRow` each, with the path that container traffic takes to
+//! that host. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -9,7 +11,7 @@ use weave_api_types::{OverlayInUse, Report, State};
 
 use crate::messages::{ClusterView, Silence};
 
-/// Version of a peer that announces none.
+/// Version shown for a peer that announces none, which only Weave Net does.
 const WEAVE_NET: &str = "Weave Net 2";
 
 /// Path of container traffic from this host to another.
@@ -21,7 +23,7 @@ pub enum HostPath {
     Sleeve,
     SleeveOverTcp,
     Relayed,
-    /// The cluster is large, and the next packet opens a path.
+    /// No path is set up yet. In a large cluster, that only happens when the first packet is sent.
     Idle,
     /// The hosts are connected, but container traffic does not pass.
     Blocked,
@@ -41,7 +43,7 @@ pub struct HostRow {
     /// Public key in hexadecimal digits.
     pub key: Option<String>,
     pub role: Option<Role>,
-    /// Address at which this host reaches it, or last did.
+    /// Address at which the host is reachable, or was last reachable.
     pub address: Option<IpAddr>,
     pub path: HostPath,
     /// Whether container traffic on the path is encrypted.
@@ -89,13 +91,14 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<HostRow> {
         };
 
         if host.role.is_excluded() {
-            // The same machine may have joined again with a new key.
+            // Drop the ring's row for the excluded host, unless the same machine has joined again with a
+            // new key and so has a role.
             known.retain(|peer, other| *peer != host.name || other.role.is_some());
             row.path = HostPath::Excluded;
             rows.push(row);
         } else {
-            // If the host left while this daemon was not running, the ring has counted since the
-            // daemon's start.
+            // The roster has no time for a host that left while this daemon was down. Fall back to the
+            // ring's time, which counts from the daemon's start.
             let in_ring = known
                 .get(host.name.as_str())
                 .and_then(|owner| owner.down_seconds);
@@ -128,8 +131,8 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<HostRow> {
     rows
 }
 
-/// Returns whether a relayed path is encrypted. Each hop decides that for itself, and this host
-/// knows only the first, so the answer is either no or unknown.
+/// Returns whether a relayed path is encrypted. Each hop decides separately, and this host only
+/// knows about the first hop. So the result is `Some(false)` or `None` (unknown), never `Some(true)`.
 fn encryption_via(relay: &str, report: &Report) -> Option<bool> {
     let (first_hop, _) = report
         .router
@@ -215,7 +218,8 @@ fn add_path(row: &mut HostRow, peer: &str, report: &Report, view: &ClusterView) 
     }
 }
 
-/// Says why hosts are down, and adds those that are known only by their address.
+/// Adds the connection errors to the rows of hosts that are down, and adds rows for hosts that are
+/// known only by their address.
 fn add_failed_attempts(rows: &mut Vec<HostRow>, report: &Report) {
     use weave_types::connection::ErrorKind::{Duplicate, Ourself};
 
@@ -273,6 +277,7 @@ mod tests {
                 ..Peer::default()
             });
         }
+
         let remote = RemotePeerStatus {
             name: "b".to_owned(),
             overlay: OverlayInUse::Sleeve,
@@ -288,6 +293,7 @@ mod tests {
             dest: "c".to_owned(),
             via: "b".to_owned(),
         });
+
         let entries = vec![RingEntry {
             peer: "d".to_owned(),
             ..RingEntry::default()
@@ -296,9 +302,10 @@ mod tests {
             entries,
             ..Ipam::default()
         });
+
         let rows = list(&report, &ClusterView::default());
         assert_eq!(
-            Vec::from_iter(rows.iter().map(|row| row.path)),
+            rows.iter().map(|row| row.path).collect::<Vec<_>>(),
             [
                 HostPath::ThisHost,
                 HostPath::Sleeve,
@@ -309,7 +316,7 @@ mod tests {
         assert_eq!(rows[1].version.as_deref(), Some(WEAVE_NET));
         assert_eq!(rows[1].round_trip_micros, Some(70));
         assert_eq!(
-            Vec::from_iter(rows.iter().map(|row| row.encrypted)),
+            rows.iter().map(|row| row.encrypted).collect::<Vec<_>>(),
             [None, Some(false), Some(false), None]
         );
 

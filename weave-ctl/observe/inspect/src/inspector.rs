@@ -1,4 +1,4 @@
-//! Asks all hosts, and answers their questions (control.md 9.1).
+//! Cluster queries: sends questions to all hosts, and answers theirs (control.md 9.1).
 //!
 //! The `Inspector` sends a request to the other hosts as a unicast message of the mesh, waits a
 //! limited time for their answers, and combines them into a `ClusterView`. It also answers the
@@ -36,8 +36,8 @@ use weave_reconciler::HostHandle;
 use weave_types::name::PeerName;
 
 use crate::messages::{
-    ClusterView, Container, Finding, Host, InspectRequest, Outcome, Probe, RunProbe, Silence, Test,
-    Wanted,
+    ClusterView, Container, Finding, Host, InspectRequest, Outcome, Probe, RunProbe, Silence,
+    Silent, Test, Wanted,
 };
 use crate::recorder::{ProbeSender, Recorder, RecorderQuery};
 use crate::scope::HostScope;
@@ -45,11 +45,12 @@ use crate::{Attachment, describe, probe};
 
 /// Time limit for the answer of another host.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// The same if that host runs a probe or `weave doctor`.
+/// Time limit for the answer of a host that has to run a probe or `weave doctor` first.
 const SLOW_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of hosts that are asked at once, so that their answers fit into the queues on the way.
 const WINDOW: usize = 48;
-/// Time after which a host that has not answered leaves its place in the window to the next.
+/// Time after which a host that has not answered stops counting towards `WINDOW`, so that the next
+/// host can be asked.
 const WINDOW_TIME: Duration = Duration::from_millis(200);
 /// Maximum number of other hosts' questions that are answered at once.
 const MAX_ANSWERING: usize = 8;
@@ -66,7 +67,7 @@ pub type Reporter =
 /// cluster query.
 pub type Attachments = Box<dyn Fn(Wanted) -> BoxFuture<'static, Vec<Attachment>> + Send + Sync>;
 
-/// Source of the connections that this host passes on for `weave service`.
+/// Source of the connections that this host forwards for `weave service`.
 pub type Forwarding = Box<dyn Fn() -> Vec<ForwardedConnection> + Send + Sync>;
 
 /// Settings of an [`Inspector`].
@@ -98,7 +99,8 @@ impl RequestOrigin {
     }
 }
 
-/// Message of the channel. The requester chooses a random number, which the answer repeats.
+/// Message between the inspectors of two hosts. A question has a random number, which the answer
+/// repeats.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum InspectorMessage {
@@ -248,26 +250,7 @@ impl Inspector {
             }
         }
 
-        // Cloned machines share a nickname, so add the peer name wherever a nickname is ambiguous.
-        let names: Vec<_> = hosts
-            .iter()
-            .map(|host| host.name.clone())
-            .chain(silent.iter().map(|host| host.name.clone()))
-            .collect();
-        let own = hosts.iter_mut().map(|host| (&mut host.name, &host.peer));
-        for (name, peer) in own.chain(silent.iter_mut().map(|host| (&mut host.name, &host.peer))) {
-            if names.iter().filter(|other| *other == name).count() > 1 {
-                *name = crate::resolve::with_peer(name, peer);
-            }
-        }
-        for Host {
-            name, containers, ..
-        } in &mut hosts
-        {
-            for container in containers {
-                container.host.clone_from(name);
-            }
-        }
+        disambiguate_names(&mut hosts, &mut silent);
 
         let mut elsewhere = describe::elsewhere(&report, &world, &silent);
         self.add_networks(&mut elsewhere);
@@ -285,7 +268,7 @@ impl Inspector {
         })
     }
 
-    /// Returns the answer of another host; `None` if none that makes sense comes in time.
+    /// Sends a request to another host. Returns `None` if no valid answer arrives in time.
     async fn ask<T: DeserializeOwned>(
         &self,
         peer: PeerName,
@@ -482,8 +465,8 @@ impl Inspector {
         Ok(own)
     }
 
-    /// Returns false while this host is on hold after a restore, and may take a revoked host for a
-    /// member.
+    /// Returns whether this host's list of members is current. After a restore from a backup it may not
+    /// be, and the host could mistake a revoked host for a member.
     async fn knows_members(&self) -> bool {
         let own = self.0.node.report(ReportDetail::Metrics).await;
         own.is_ok_and(|own| own.report.restore().is_none())
@@ -574,7 +557,34 @@ impl Inspector {
     }
 }
 
-/// Begins `work` once the window has room, and stays in the window for at most [`WINDOW_TIME`].
+/// Appends the peer name to each nickname that several hosts share, as cloned machines do, and
+/// updates the host names in the containers to match.
+fn disambiguate_names(hosts: &mut [Host], silent: &mut [Silent]) {
+    let names: Vec<_> = hosts
+        .iter()
+        .map(|host| host.name.clone())
+        .chain(silent.iter().map(|host| host.name.clone()))
+        .collect();
+
+    let answered = hosts.iter_mut().map(|host| (&mut host.name, &host.peer));
+    for (name, peer) in answered.chain(silent.iter_mut().map(|host| (&mut host.name, &host.peer))) {
+        if names.iter().filter(|other| *other == name).count() > 1 {
+            *name = crate::resolve::with_peer(name, peer);
+        }
+    }
+
+    for Host {
+        name, containers, ..
+    } in hosts
+    {
+        for container in containers {
+            container.host.clone_from(name);
+        }
+    }
+}
+
+/// Runs `work` once `window` has a free permit. The permit is released after at most `WINDOW_TIME`,
+/// so that slow hosts don't delay the others.
 async fn in_window<T>(window: &Semaphore, work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     let place = window.acquire().await;
@@ -622,7 +632,7 @@ fn printable(text: &str) -> String {
         .collect()
 }
 
-/// Makes all texts safe for a terminal.
+/// Makes all strings in a JSON value safe to print on a terminal.
 fn defuse(value: &mut Value) {
     match value {
         Value::String(text) => *text = printable(text),
@@ -646,6 +656,7 @@ mod tests {
         let mut value = json!({"a": ["x\u{1b}[2J\n", {"\u{9b}": 1}], "b": "y".repeat(5000)});
         defuse(&mut value);
         assert_eq!(value, json!({"a": ["x[2J", {}], "b": "y".repeat(MAX_TEXT)}));
+
         let aggregates = (0..8000)
             .map(|port| crate::history::tests::aggregate("web", "db", port))
             .collect();
@@ -653,6 +664,7 @@ mod tests {
             aggregates,
             ..Host::default()
         });
+
         assert!(
             json!(host).to_string().len() < MAX_MESSAGE
                 && host.aggregates.len() > 1000
@@ -667,6 +679,7 @@ mod tests {
         assert!(
             matches!(question, Ok(InspectorMessage::Question(1, InspectRequest::ClusterQuery(wanted))) if wanted.doctor)
         );
+
         let mut answer = json!(Host::default());
         answer["later"] = json!(1);
         assert!(serde_json::from_value::<Host>(answer).is_ok());

@@ -1,4 +1,6 @@
-//! One picture from the answers of all hosts. No I/O.
+//! Combines the answers of all hosts in a `ClusterView`. Both ends of a connection count its
+//! traffic, so their aggregates have to be merged without counting anything twice. This module also
+//! follows routes across hosts. It does no I/O.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -41,7 +43,7 @@ impl FlowAggregate {
     }
 }
 
-/// Adds up the aggregates that are equal after `change`.
+/// Applies `change` to both ends of each aggregate, and sums up those that then have the same key.
 pub fn summed(
     aggregates: impl IntoIterator<Item = FlowAggregate>,
     change: impl Fn(&End) -> End,
@@ -85,7 +87,7 @@ fn hop<'a>(host: &'a Host, to: &'a str) -> Option<Hop<'a>> {
 }
 
 impl ClusterView {
-    /// Returns the containers of all hosts, also of silent ones.
+    /// Returns the containers of all hosts, including hosts that didn't answer.
     pub fn containers(&self) -> impl Iterator<Item = &Container> {
         let answered = self.hosts.iter().flat_map(|host| &host.containers);
         answered.chain(&self.elsewhere)
@@ -98,7 +100,7 @@ impl ClusterView {
             .find(|container| container.has_address(address))
     }
 
-    /// Returns the nicknames of all hosts by peer name, those that have answered first.
+    /// Returns the peer name and nickname of each host, starting with the hosts that answered.
     pub fn names(&self) -> impl Iterator<Item = (&str, &str)> {
         let answered = self.hosts.iter().map(|host| (&*host.peer, &*host.name));
         answered.chain(self.silent.iter().map(|host| (&*host.peer, &*host.name)))
@@ -112,7 +114,8 @@ impl ClusterView {
             .map_or(peer, |(_, name)| name)
     }
 
-    /// Returns all traffic once. A call to a Service of pods is one to the pod that got it.
+    /// Returns all traffic, counted once. A call to a Kubernetes Service that is backed by pods only
+    /// appears as a call to the pod that received it.
     #[must_use]
     pub fn aggregates(&self) -> Vec<FlowAggregate> {
         let mut all = self.merged();
@@ -120,15 +123,16 @@ impl ClusterView {
         all
     }
 
-    /// Returns each aggregate once. Both ends count it. The count of the server's host takes
-    /// precedence, and that of the client's host adds what the other has not seen.
+    /// Merges the counts from the two ends of each aggregate. The server's count takes precedence, and
+    /// the client's count only adds the traffic that the server didn't see.
     pub(crate) fn merged(&self) -> Vec<FlowAggregate> {
         let all = self.hosts.iter().flat_map(|host| &host.aggregates).cloned();
         let (sent, received): (Vec<_>, Vec<_>) = all.partition(|aggregate| aggregate.at_client);
         let sent = summed(sent, End::clone);
         let mut merged = summed(received, End::clone);
 
-        // Without a new connection the roles are a guess, which a server could provoke.
+        // For a flow whose start wasn't seen, the roles of client and server are only a guess, which a
+        // malicious server could exploit. Keep such an aggregate only if the client's host confirms it.
         merged.retain(|key, aggregate| {
             aggregate.connections > 0
                 || aggregate.from.kind != Kind::Container
@@ -147,8 +151,8 @@ impl ClusterView {
                 Some(received) if sent.denied => received.add(&sent),
                 Some(received) => {
                     if is_refused {
-                        // Hosts are read at different moments, so a difference may also be the
-                        // latest denied attempts.
+                        // Add nothing from the client. The hosts are read at different moments, so its surplus may
+                        // just be the latest denied attempts.
                         sent.connections = 0;
                         sent.bytes = 0;
                     } else {
@@ -185,8 +189,8 @@ impl ClusterView {
         merged.into_values().collect()
     }
 
-    /// Returns the aggregates with replicas folded, and with names for the addresses of other hosts
-    /// and of Weave Net's containers.
+    /// Returns the aggregates with the replicas of each service merged into one end. Addresses of other
+    /// hosts, and of containers on hosts that didn't answer, are replaced by their names.
     pub fn folded(
         &self,
         aggregates: impl IntoIterator<Item = FlowAggregate>,
@@ -218,7 +222,7 @@ impl ClusterView {
         })
     }
 
-    /// Returns what is missing from the picture, one sentence for each reason.
+    /// Returns the reasons why the view is incomplete, each with the hosts that it applies to.
     #[must_use]
     pub fn gaps(&self) -> Vec<String> {
         let mut hosts = BTreeMap::<String, Vec<&str>>::new();
@@ -292,14 +296,17 @@ mod tests {
 
     #[test]
     fn each_aggregate_is_counted_once_with_the_verdict_of_its_server() {
-        let one = |to, at_client, denied, connections| FlowAggregate {
+        let counted = |to, at_client, denied, connections| FlowAggregate {
             at_client,
             denied,
             connections,
             ..aggregate("web-1", to, 80)
         };
-        let sent = ["open", "closed", "silent"].map(|to| one(to, true, false, 5));
-        let received = [one("open", false, false, 4), one("closed", false, true, 5)];
+        let sent = ["open", "closed", "silent"].map(|to| counted(to, true, false, 5));
+        let received = [
+            counted("open", false, false, 4),
+            counted("closed", false, true, 5),
+        ];
         let hosts = [sent.to_vec(), received.to_vec()].map(|aggregates| Host {
             aggregates,
             ..Host::default()
@@ -308,7 +315,8 @@ mod tests {
             hosts: hosts.into(),
             ..ClusterView::default()
         };
-        let found = view
+
+        let found: Vec<_> = view
             .folded(view.aggregates())
             .into_values()
             .map(|aggregate| {
@@ -316,9 +324,11 @@ mod tests {
                     "{} {} {} {}",
                     aggregate.from, aggregate.to, aggregate.denied, aggregate.connections
                 )
-            });
+            })
+            .collect();
+
         assert_eq!(
-            Vec::from_iter(found),
+            found,
             [
                 "shop/web shop/closed true 5",
                 "shop/web shop/open false 5",
@@ -346,11 +356,13 @@ mod tests {
             aggregates,
             ..Host::default()
         }];
+
         let found = ClusterView {
             hosts,
             ..ClusterView::default()
         }
         .aggregates();
+
         assert!(
             matches!(&found[..], [only] if only.denied && only.port.number == 22),
             "{found:?}"

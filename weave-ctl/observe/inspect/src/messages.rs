@@ -1,5 +1,6 @@
-//! Questions and answers, as commands and hosts exchange them in JSON (control.md 9.1). Keys may be
-//! added.
+//! The JSON messages of cluster queries, as commands and hosts exchange them (control.md 9.1). A
+//! query (`Wanted`) yields a `ClusterView` with one `Host` per answer, and a `Probe` yields an
+//! `Outcome`. Later versions may add keys, so unknown keys are ignored.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,7 +17,7 @@ use weave_policy::kubernetes::directory::ClusterDirectory;
 use weave_policy::workload::{Labels, Port, Workload};
 use weave_types::address::Cidr;
 
-/// Labels that name the service of a container, the best first.
+/// Labels that name the service of a container, in order of preference.
 const SERVICE_LABELS: [&str; 5] = [
     "com.docker.compose.service",
     "app.kubernetes.io/name",
@@ -26,7 +27,7 @@ const SERVICE_LABELS: [&str; 5] = [
 ];
 /// Label that tells the parts of one application apart.
 const COMPONENT_LABEL: &str = "app.kubernetes.io/component";
-/// Parts of the keys of labels that differ between replicas or versions.
+/// Substrings that identify the keys of labels whose values differ between replicas or versions.
 const CHANGING_LABELS: [&str; 7] = [
     "hash",
     "revision",
@@ -36,7 +37,7 @@ const CHANGING_LABELS: [&str; 7] = [
     "index",
     "weave.",
 ];
-/// Parts of the keys of further labels that do not tell one workload from another.
+/// Substrings that identify the keys of other labels that are useless for telling workloads apart.
 const INCIDENTAL_LABELS: [&str; 5] = ["version", "chart", "job-name", "topology", "com.docker."];
 /// Maximum number of [`End::labels`].
 const MAX_LABELS: usize = 16;
@@ -233,7 +234,7 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// Returns the severity. One that only a later version knows counts as a warning.
+    /// Returns the severity. An unknown severity, from a later version, is treated as a warning.
     #[must_use]
     pub fn severity(&self) -> Severity {
         match self.severity.as_str() {
@@ -243,7 +244,7 @@ impl Finding {
         }
     }
 
-    /// Returns `None` for an ID that only a later version knows.
+    /// Returns the finding's code, or `None` if the ID comes from a later version and is unknown.
     #[must_use]
     pub fn code(&self) -> Option<weave_doctor::FindingCode> {
         self.id.parse().ok()
@@ -357,7 +358,8 @@ pub enum Kind {
     Outside,
 }
 
-/// Returns whether a label has the name of a CronJob's Job, which ends in its scheduled time in minutes.
+/// Returns whether a label names a single run of a Kubernetes CronJob. Such a name ends in the
+/// scheduled time, in minutes.
 fn names_one_run(key: &str, value: &str) -> bool {
     key.ends_with("job-name")
         && value
@@ -422,7 +424,8 @@ impl End {
         }
     }
 
-    /// Returns whether a person may mean it by `NAME`, `SERVICE`, either after `NAMESPACE/`, or `NAMESPACE/` alone.
+    /// Returns whether `text` refers to this end. It can be the end's name or its service, optionally
+    /// prefixed with `NAMESPACE/`, or just `NAMESPACE/` for everything in the namespace.
     #[must_use]
     pub fn is_called(&self, text: &str) -> bool {
         let within = text
@@ -433,13 +436,13 @@ impl End {
         within == Some("") || name == self.name || name == self.service
     }
 
-    /// As [`Self::is_called`], but `NAMESPACE` needs no slash.
+    /// Like `is_called`, but also accepts the namespace without a slash.
     #[must_use]
     pub fn is_among(&self, text: &str) -> bool {
         self.is_called(text) || self.namespace == text
     }
 
-    /// Returns the end that stands for all its replicas.
+    /// Returns this end without what distinguishes it from its replicas, so that they all compare equal.
     #[must_use]
     pub fn folded(&self) -> Self {
         Self {

@@ -10,7 +10,8 @@ use crate::messages::{Container, Membership};
 
 impl Membership {
     fn includes(&self, other: &Container) -> bool {
-        // A host, or an address that the user has given, comes without networks.
+        // A host, or a plain address from the user, has no list of networks, so compare its addresses with
+        // the subnet instead.
         if other.networks.is_empty()
             && let Some(subnet) = self.subnet
         {
@@ -63,8 +64,8 @@ impl Container {
         are_known && !self.networks.iter().any(|own| own.includes(other))
     }
 
-    /// Returns a copy whose first addresses are on a network that it shares with `other`, or else
-    /// on the default network.
+    /// Returns a copy with its addresses reordered for talking to `other`. Addresses on a network that
+    /// both share come first, or else those on the default network.
     #[must_use]
     pub fn facing(&self, other: &Self) -> Self {
         let mut copy = self.clone();
@@ -106,6 +107,7 @@ mod tests {
             users: Vec::new(),
             local: [].into(),
         });
+
         let mut container = Container {
             addresses: subnets
                 .iter()
@@ -124,6 +126,7 @@ mod tests {
             let mut other = container(&[number]);
             assert!(!own.is_apart_from(&other));
             assert_eq!(own.facing(&other).addresses[0], other.addresses[0]);
+
             other.networks.clear();
             assert!(!own.is_apart_from(&other));
             assert_eq!(own.facing(&other).addresses[0], other.addresses[0]);

@@ -1,4 +1,6 @@
-//! Tests in the network namespace of a container, which need no program of its image.
+//! Runs network tests inside a container's network namespace: route lookups, DNS lookups, TCP, UDP
+//! and ICMP. The daemon performs them itself, so the container's image needs no tools. `run`
+//! executes a `Probe`, and `ContainerResolver` imitates the container's DNS resolver.
 
 use std::io::{self, ErrorKind, Read as _};
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
@@ -19,8 +21,8 @@ use weave_types::hostname::Hostname;
 use crate::inspector::RequestOrigin;
 use crate::messages::{Found, Outcome, Probe, Test};
 
-/// Time for which a connection is awaited. The kernel gives up on a neighbour after 3 s, which
-/// tells more than a timeout.
+/// Time limit for a TCP connection. It is just longer than the 3 s after which the kernel gives up
+/// resolving a neighbour, because that error is more informative than a timeout.
 const CONNECT: Duration = Duration::from_millis(3500);
 /// Time limit for the answer to a datagram.
 const ANSWER: Duration = Duration::from_millis(700);
@@ -35,7 +37,7 @@ const ECHOES: u8 = 5;
 /// Maximum number of listening sockets in an answer.
 const MAX_LISTENERS: usize = 256;
 
-/// Settings by which a container looks names up.
+/// A container's DNS resolver settings, from its `/etc/hosts` and `/etc/resolv.conf`.
 pub(crate) struct ContainerResolver {
     /// Text of its `/etc/hosts`.
     hosts: String,
@@ -46,16 +48,15 @@ pub(crate) struct ContainerResolver {
 impl ContainerResolver {
     /// Reads the files of a container, or else of this host. A missing file has no entries.
     pub(crate) async fn of(container: Option<Container>) -> anyhow::Result<Self> {
-        let read = move |file| match &container {
-            Some(container) => container.read_etc(file),
-            None => std::fs::read(format!("/etc/{file}")),
-        };
-        let read_both = move || {
+        let files = tokio::task::spawn_blocking(move || {
             ["hosts", "resolv.conf"]
-                .map(read)
+                .map(|file| match &container {
+                    Some(container) => container.read_etc(file),
+                    None => std::fs::read(format!("/etc/{file}")),
+                })
                 .map(Result::unwrap_or_default)
-        };
-        let files = tokio::task::spawn_blocking(read_both).await?;
+        })
+        .await?;
 
         // Decode lossily, because resolvers accept comments in any encoding.
         let [hosts, resolv_conf] = files.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
@@ -156,8 +157,8 @@ pub(crate) async fn container_at(
     found.context("cannot find the container's network namespace")
 }
 
-/// Returns the address and the port at which flows count the packets of a test; `None` if it sends
-/// none, or only DNS queries.
+/// Returns the destination address and port under which a test's packets are recorded as traffic.
+/// Returns `None` if the test sends nothing, or only DNS queries.
 pub(crate) fn destination(test: &Test) -> Option<(IpAddr, Port)> {
     match *test {
         Test::Send { to, port } if matches!(port.protocol, TCP | UDP) => Some((to, port)),
@@ -184,7 +185,8 @@ pub(crate) async fn run(
     let Probe { address, test } = probe;
     let ifindex = world.port_of(address);
     let container = if ifindex.is_none() && world.host.contains(&address) {
-        // Other hosts could otherwise scan this host's loopback and LAN.
+        // Only local commands may probe from the host's own namespace. Otherwise other hosts could scan
+        // this host's loopback interface and LAN.
         anyhow::ensure!(
             requester == RequestOrigin::ThisHost,
             "a host sends its own probes only for local commands"
@@ -200,26 +202,7 @@ pub(crate) async fn run(
         .clone();
 
     let result = match test {
-        Test::Route(to) => {
-            let own = match ifindex {
-                Some(ifindex) => nl.link_by_index(ifindex).await?.and_then(|link| link.peer),
-                None => {
-                    let mut all = underlay::addresses(nl).await?.into_iter();
-                    all.find(|(_, ip)| *ip == address).map(|(index, _)| index)
-                }
-            };
-
-            let guest = Netlink::open(&ns).await?;
-            return Ok(match underlay::path_to(&guest, to).await {
-                Ok(path) => Outcome::Route {
-                    source: path.source,
-                    gateway: path.gateway,
-                    is_weave: path.local || Some(path.oif) == own,
-                    device: path.device,
-                },
-                Err(error) => Outcome::Unreachable(error.to_string()),
-            });
-        }
+        Test::Route(to) => return route(nl, &ns, ifindex, address, to).await,
         Test::Send { to, port } => {
             let target = SocketAddr::new(to, port.number);
             ns.run(move || match port.protocol {
@@ -254,6 +237,35 @@ pub(crate) async fn run(
     }))
 }
 
+/// Looks up the route to `to` in the namespace `ns`. `address` is the probe's address, and `ifindex`
+/// is the port of the container that has it, or `None` if it is the host's.
+async fn route(
+    nl: &Netlink,
+    ns: &Netns,
+    ifindex: Option<u32>,
+    address: IpAddr,
+    to: IpAddr,
+) -> anyhow::Result<Outcome> {
+    let own = match ifindex {
+        Some(ifindex) => nl.link_by_index(ifindex).await?.and_then(|link| link.peer),
+        None => {
+            let mut all = underlay::addresses(nl).await?.into_iter();
+            all.find(|(_, ip)| *ip == address).map(|(index, _)| index)
+        }
+    };
+
+    let guest = Netlink::open(ns).await?;
+    Ok(match underlay::path_to(&guest, to).await {
+        Ok(path) => Outcome::Route {
+            source: path.source,
+            gateway: path.gateway,
+            is_weave: path.local || Some(path.oif) == own,
+            device: path.device,
+        },
+        Err(error) => Outcome::Unreachable(error.to_string()),
+    })
+}
+
 fn timed(exchange: impl FnOnce() -> io::Result<u32>) -> io::Result<Outcome> {
     let start = Instant::now();
     exchange().map(|bytes| Outcome::Answered {
@@ -277,8 +289,8 @@ enum EchoSize {
     PathMtu,
 }
 
-/// Sends ICMP echo requests until one is answered (RFC 792, RFC 4443). A large one is as long as
-/// the kernel believes possible, so it shrinks if the path says "too big".
+/// Sends ICMP echo requests until one is answered (RFC 792, RFC 4443). With `EchoSize::PathMtu`, each
+/// request uses the kernel's current path MTU, so it shrinks after a "packet too big" error.
 fn echo(to: IpAddr, size: EchoSize) -> io::Result<Outcome> {
     let target = SocketAddr::new(to, 0);
     let id = rand::random::<[u8; 2]>();
@@ -304,7 +316,7 @@ fn echo(to: IpAddr, size: EchoSize) -> io::Result<Outcome> {
             .chunks(2)
             .map(|pair| (u32::from(pair[0]) << 8) | u32::from(pair[1]))
             .sum();
-        // The kernel computes the checksum of ICMPv6.
+        // Fill in the checksum. This only matters for IPv4, as the kernel computes it for ICMPv6.
         packet[2..4].copy_from_slice(&(!((sum & 0xffff) + (sum >> 16)) as u16).to_be_bytes());
         packet.resize(bytes.saturating_sub(header).max(8) as usize, 0);
 
@@ -343,8 +355,7 @@ fn path_mtu(socket: &Socket, to: IpAddr) -> io::Result<u32> {
     Ok(u32::from_ne_bytes(mtu))
 }
 
-/// Returns the addresses of the sockets of this thread's namespace that wait for clients
-/// (proc_net(5)).
+/// Returns the addresses of the listening sockets in this thread's network namespace (proc_net(5)).
 fn listeners(protocol: u8) -> Vec<SocketAddr> {
     use std::io::BufRead as _;
 

@@ -1,9 +1,9 @@
-//! The task that moves aggregates from the kernel into the [`AggregateHistory`], and gives them
-//! their names on the way.
+//! The task that moves traffic counts from the kernel into the `AggregateHistory`, and replaces
+//! their addresses with names on the way.
 //!
 //! The kernel counts by address and port. The `Recorder` reads these counts whenever there is new
 //! traffic or a query, names both ends from the current containers and their DNS lookups, and keeps
-//! the result for an hour. Counts of a container whose labels are not known yet are held back for a
+//! the result for an hour. Counts of a container whose labels are not known yet are delayed for a
 //! few seconds.
 
 mod naming;
@@ -27,22 +27,25 @@ use weave_policy::domains::NameResolution;
 use weave_policy::explain::ForwardedConnection;
 use weave_policy::workload::Port;
 use weave_policy::world::World;
+use weave_types::address::Range;
 
 use crate::history::{AggregateHistory, KEPT};
 use crate::inspector::InspectorState;
 use crate::messages::{End, Host, Kind, Wanted};
 use naming::NamingContext;
 
-/// Interval of the readings while there are aggregates. A busy host waits longer, to keep them at a
-/// hundredth of its time.
+/// Interval at which the counts are read while there is traffic. A busy host waits longer, so that
+/// reading takes about 1 % of its time.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Shortest pause between readings.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Time for which bytes are counted after a question with [`Wanted::watch`].
 const WATCH: Duration = Duration::from_secs(15);
-/// Time for which counts wait for the labels of a container, which Docker tells only after its
-/// start, and their maximum number.
-const UNNAMED: (Duration, usize) = (Duration::from_secs(8), 4096);
+/// Maximum time for which counts are delayed while their container's labels are unknown. Docker only
+/// reveals the labels after the container has started.
+const MAX_UNNAMED_TIME: Duration = Duration::from_secs(8);
+/// Maximum number of counts that are delayed in this way.
+const MAX_UNNAMED: usize = 4096;
 
 pub(crate) enum RecorderQuery {
     /// Completes the description of this host with its aggregates.
@@ -60,16 +63,17 @@ pub(crate) enum ProbeSender {
     Host(IpAddr),
 }
 
-/// Counts without names.
+/// Counts from the kernel, whose ends are still identified by address only.
 struct UnnamedCounts {
     key: AggregateKey,
     counts: AggregateCounts,
     /// Sender, if `weave ping` has made the connection.
     probe: Option<ProbeSender>,
-    /// Whether the remote end is the target of a `weave service`, which the port has not judged.
+    /// Whether the remote end is the target behind a `weave service`. The policy filter at the
+    /// container's port hasn't checked that part of the connection.
     is_forwarded: bool,
-    /// Whether it consists of DNS queries that this host would send if the container had egress
-    /// rules.
+    /// Whether these are DNS queries that WeaveDNS would forward on the container's behalf if the
+    /// container had egress rules.
     is_forwarded_query: bool,
     /// Lookups that have led the container to the remote end.
     names: Vec<NameResolution>,
@@ -88,6 +92,25 @@ impl UnnamedCounts {
             at: Instant::now(),
         }
     }
+
+    /// Returns the record of a probe that `weave ping` has sent. It has no counts of its own.
+    fn of_probe(sender: ProbeSender, to: IpAddr, port: Port) -> Self {
+        let ifindex = match sender {
+            ProbeSender::Port(ifindex) => ifindex,
+            ProbeSender::Host(_) => 0,
+        };
+        let key = AggregateKey {
+            remote: host_ip(to),
+            ifindex,
+            port: port.number,
+            protocol: port.protocol,
+            flags: AggregateKey::OUTBOUND,
+        };
+        Self {
+            probe: Some(sender),
+            ..Self::new(key, AggregateCounts::default())
+        }
+    }
 }
 
 pub(crate) struct Recorder<'a> {
@@ -99,7 +122,7 @@ pub(crate) struct Recorder<'a> {
     started: Instant,
     history: AggregateHistory,
     unnamed: Vec<UnnamedCounts>,
-    /// Containers as of the previous reading, for those that have just ended.
+    /// The containers as of the previous reading, which is needed to name those that have just stopped.
     earlier: Option<(Instant, World)>,
 }
 
@@ -139,7 +162,7 @@ impl<'a> Recorder<'a> {
         queries: &mut mpsc::Receiver<RecorderQuery>,
     ) -> anyhow::Result<Infallible> {
         let mut aggregates = AggregateMaps::open(&self.daemon.host.config().paths.bpf_dir)?;
-        let news = weave_os::descriptors::watch_readable(aggregates.news()?)?;
+        let new_traffic = weave_os::descriptors::watch_readable(aggregates.news()?)?;
 
         // Discard what was counted before the start, as it is no longer known who had those
         // addresses.
@@ -154,7 +177,7 @@ impl<'a> Recorder<'a> {
                     let queries =
                         OptionFuture::from(self.lookups().map(RecentLookups::wait_for_queries));
                     tokio::select! {
-                        ready = news.readable() => ready?.clear_ready(),
+                        ready = new_traffic.readable() => ready?.clear_ready(),
                         Some(()) = queries => {}
                     }
                 }
@@ -172,22 +195,8 @@ impl<'a> Recorder<'a> {
                 Some(RecorderQuery::Aggregates(Wanted { watch: true, .. }, ..)) => {
                     watched_until = at + WATCH
                 }
-                Some(RecorderQuery::Probed(sender, to, Port { protocol, number })) => {
-                    let ifindex = match sender {
-                        ProbeSender::Port(ifindex) => ifindex,
-                        ProbeSender::Host(_) => 0,
-                    };
-                    let key = AggregateKey {
-                        remote: host_ip(to),
-                        ifindex,
-                        port: number,
-                        protocol,
-                        flags: AggregateKey::OUTBOUND,
-                    };
-                    self.unnamed.push(UnnamedCounts {
-                        probe: Some(sender),
-                        ..UnnamedCounts::new(key, AggregateCounts::default())
-                    });
+                Some(RecorderQuery::Probed(sender, to, port)) => {
+                    self.unnamed.push(UnnamedCounts::of_probe(sender, to, port));
                 }
                 _ => {}
             }
@@ -207,6 +216,7 @@ impl<'a> Recorder<'a> {
         }
     }
 
+    /// Reads the kernel's counts and WeaveDNS's queries, and adds them to the history.
     async fn read(
         &mut self,
         aggregates: &mut AggregateMaps,
@@ -241,8 +251,8 @@ impl<'a> Recorder<'a> {
         }
 
         let mut world = with_ended(*self.daemon.node.policy_view().await?, &all, &queries);
-        // The recorded lookups have only outside names, so a denied connection to a container needs
-        // the kernel's resolutions.
+        // WeaveDNS only records lookups of outside names. To explain a denied connection to a container,
+        // also fetch the resolved names that the kernel knows.
         if all.iter().any(|counted| {
             counted.is_at_client()
                 && counted.is_denied()
@@ -256,8 +266,8 @@ impl<'a> Recorder<'a> {
             _ => World::default(),
         };
 
-        // Exclude only the contacted addresses on unjoined networks. The others may be the reason
-        // for a denial at a published port.
+        // On external networks that this host hasn't joined, treat only the contacted addresses as outside
+        // ones. The other containers there may still explain a denial at a published port.
         let contacted: BTreeSet<_> = all.iter().map(UnnamedCounts::remote).collect();
         for snapshot in [&mut world, &mut earlier] {
             snapshot.exclude_unjoined(|address| contacted.contains(&address));
@@ -266,11 +276,31 @@ impl<'a> Recorder<'a> {
         block_in_place(|| self.add_lookups(&mut all, &mut world, &earlier));
         self.lookups_read = latest_lookup;
 
+        self.record([&world, &earlier], all, &queries, at);
+        for (ifindex, count) in reading.lost {
+            self.history
+                .add_lost(now, container_name(&world, ifindex), count);
+        }
+
+        self.earlier = Some((at, world));
+        Ok(())
+    }
+
+    /// Names the counts and queries that were read at the time `at`, and adds them to the history.
+    /// Counts that may soon get a better name are kept for the next reading instead.
+    fn record(
+        &mut self,
+        worlds: [&World; 2],
+        all: Vec<UnnamedCounts>,
+        queries: &[UnreportedQueries],
+        at: Instant,
+    ) {
+        let now = (at - self.started).as_secs();
         let naming = NamingContext {
-            worlds: [&world, &earlier],
+            worlds,
             host: &self.name,
         };
-        for queries in &queries {
+        for queries in queries {
             self.history.add(now, naming.queries(queries), 0);
         }
 
@@ -278,19 +308,14 @@ impl<'a> Recorder<'a> {
         block_in_place(|| {
             for counted in all {
                 let named = naming.aggregates(&counted);
-                let is_new = |end: &End| match (end.kind, end.address) {
-                    (Kind::Container, _) => end.namespace.is_empty(),
-                    (Kind::Outside, Some(IpAddr::V4(address))) => {
-                        range.is_some_and(|range| range.contains(address.into()))
-                    }
-                    (Kind::Outside, Some(IpAddr::V6(address))) => address.is_unique_local(),
-                    _ => false,
-                };
-                if named
-                    .iter()
-                    .any(|aggregate| is_new(&aggregate.from) || is_new(&aggregate.to))
-                    && at < counted.at + UNNAMED.0
-                    && self.unnamed.len() < UNNAMED.1
+                let is_incomplete = named.iter().any(|aggregate| {
+                    may_be_new_container(&aggregate.from, range)
+                        || may_be_new_container(&aggregate.to, range)
+                });
+
+                if is_incomplete
+                    && at < counted.at + MAX_UNNAMED_TIME
+                    && self.unnamed.len() < MAX_UNNAMED
                 {
                     self.unnamed.push(counted);
                 } else {
@@ -300,29 +325,14 @@ impl<'a> Recorder<'a> {
                 }
             }
         });
-
-        for (ifindex, count) in reading.lost {
-            let workload = world
-                .ports
-                .get(&ifindex)
-                .and_then(|port| port.workload.as_deref());
-            let name = workload.map_or_else(
-                || "a container".to_owned(),
-                |workload| End::of(workload).to_string(),
-            );
-            self.history.add_lost(now, name, count);
-        }
-
-        self.earlier = Some((at, world));
-        Ok(())
     }
 
     fn lookups(&self) -> Option<&'a RecentLookups> {
         Some(self.daemon.dns.as_ref()?.lookups())
     }
 
-    /// Adds the lookups that have led to outside servers to the counts, and to the snapshot that
-    /// explains their verdicts.
+    /// For each connection to an outside server, finds the DNS lookups that returned its address. They
+    /// are added to the counts, and to `world` so that rules for those names can be evaluated.
     fn add_lookups(&self, all: &mut [UnnamedCounts], world: &mut World, earlier: &World) {
         let Some(dns) = &self.daemon.dns else { return };
         for counted in all.iter_mut().filter(|counted| counted.is_at_client()) {
@@ -358,6 +368,31 @@ impl<'a> Recorder<'a> {
     }
 }
 
+/// Returns whether an end may be a container whose labels haven't arrived yet. `range` is the
+/// allocation range.
+fn may_be_new_container(end: &End, range: Option<Range>) -> bool {
+    match (end.kind, end.address) {
+        (Kind::Container, _) => end.namespace.is_empty(),
+        (Kind::Outside, Some(IpAddr::V4(address))) => {
+            range.is_some_and(|range| range.contains(address.into()))
+        }
+        (Kind::Outside, Some(IpAddr::V6(address))) => address.is_unique_local(),
+        _ => false,
+    }
+}
+
+/// Returns the name of the container behind a port, for a message.
+fn container_name(world: &World, ifindex: u32) -> String {
+    let workload = world
+        .ports
+        .get(&ifindex)
+        .and_then(|port| port.workload.as_deref());
+    workload.map_or_else(
+        || "a container".to_owned(),
+        |workload| End::of(workload).to_string(),
+    )
+}
+
 /// Returns whether the container with this address has egress rules for its lookups.
 fn has_name_rules(world: &World, address: IpAddr) -> bool {
     world
@@ -366,7 +401,7 @@ fn has_name_rules(world: &World, address: IpAddr) -> bool {
         .is_some()
 }
 
-/// Returns the snapshot of a view, with those ended containers that have left counts or queries.
+/// Returns the view's containers, plus the stopped containers that still appear in counts or queries.
 fn with_ended(
     PolicyView {
         mut world, ended, ..
@@ -391,8 +426,8 @@ fn with_ended(
     world
 }
 
-/// Returns the same counts for the target of a service, if they are those of its client. Both steps
-/// need a rule.
+/// If `counted` is a client's traffic to `service`, returns a copy that is addressed to the service's
+/// target. Policy must allow both the connection to the service and the one to its target.
 fn behind(service: &ForwardedConnection, counted: &UnnamedCounts) -> Option<UnnamedCounts> {
     let is_meant = service.frontend == (counted.remote(), counted.key.port).into()
         && service.protocol == counted.key.protocol;

@@ -1,4 +1,6 @@
-//! The names by which commands find containers and hosts (docs/reference/inspection.md). No I/O.
+//! Resolves the names that users give to commands into containers and hosts of a `ClusterView`
+//! (docs/reference/inspection.md). A container can be named by its own name, its service, a DNS name,
+//! an ID or an address. This module does no I/O.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,7 +16,7 @@ const SHORT_ID: usize = 12;
 #[derive(Debug, PartialEq, Eq)]
 pub enum UnresolvedName {
     Unknown,
-    /// Several namespaces or hosts have the name. These are the names that tell them apart.
+    /// Several namespaces or hosts have the name. The list contains an unambiguous name for each.
     Ambiguous(Vec<String>),
 }
 
@@ -25,8 +27,8 @@ impl Container {
         self.addresses.contains(&address) || self.former_addresses.contains(&address)
     }
 
-    /// Returns the names by which a client may look this container up, if a command calls it
-    /// `text`; none for an address.
+    /// Returns the DNS names that a client might use for this container, starting with `text`, the name
+    /// that the user gave. Returns an empty list if `text` is an address.
     #[must_use]
     pub fn lookup_names(&self, text: &str) -> Vec<String> {
         if text.parse::<IpAddr>().is_ok() {
@@ -105,9 +107,8 @@ impl ClusterView {
             && strip_domain(text, &self.domain).is_none()
     }
 
-    /// Returns the containers with the addresses that a client has got for a name, and their
-    /// replicas of that name. DNS leaves out those that are paused or cut off, but a test should
-    /// tell about them.
+    /// Returns the containers with the `addresses` that a lookup of `text` returned, plus their replicas
+    /// of the same name. DNS omits replicas that are paused or cut off, but a test should report them.
     #[must_use]
     pub fn containers_behind(&self, text: &str, addresses: &[IpAddr]) -> Vec<Container> {
         let services: BTreeSet<_> = self
@@ -117,8 +118,8 @@ impl ClusterView {
             .collect();
         let name = self.without_domain(text);
 
-        // Containers that only share the label `app` with the one of that name are not its
-        // replicas.
+        // If the name is a container's own name, don't include containers that merely have it as their
+        // `app` label. They are not its replicas.
         let is_own_name = self
             .containers()
             .any(|container| container.has_any_address(addresses) && container.has_own_name(name));
@@ -157,8 +158,8 @@ impl ClusterView {
         })
     }
 
-    /// Tells a name that no host has from one that several have. These are listed as
-    /// `NICKNAME(PEER)`.
+    /// Returns the error for a name that matched no host. If several hosts share it as their nickname,
+    /// they are listed as `NICKNAME(PEER)`, so the name is ambiguous rather than unknown.
     fn unknown_or_shared(&self, text: &str) -> UnresolvedName {
         let nickname = text.strip_prefix("host:").unwrap_or(text);
         let peers: Vec<_> = self
@@ -203,8 +204,8 @@ impl ClusterView {
     /// Returns what a name means as one end of a connection: a container, all replicas of a
     /// service, or else a host.
     ///
-    /// If several namespaces have the name, `near` wins, then a container's own name, then a
-    /// container on this host.
+    /// If several namespaces have the name, prefers the namespace `near`, then one where it is a
+    /// container's own name, and then one with a container on this host.
     ///
     /// # Errors
     /// Fails if nothing has the name, or if it remains ambiguous.
@@ -213,7 +214,7 @@ impl ClusterView {
         text: &str,
         near: Option<&str>,
     ) -> Result<Vec<Container>, UnresolvedName> {
-        // As for a resolver, a final dot rules out the local domain.
+        // As in DNS, a final dot makes a name absolute, so don't look for it in the local domain.
         if text.ends_with('.') && self.looks_outside(text) {
             return Err(UnresolvedName::Unknown);
         }
@@ -296,10 +297,16 @@ mod tests {
             domain: "example.internal.".to_owned(),
             ..ClusterView::default()
         };
+
         let resolve = |text, near| {
             let found = view.resolve(text, near)?;
-            Ok(Vec::from_iter(found.into_iter().map(|one| one.end.name)).join(" "))
+            Ok(found
+                .into_iter()
+                .map(|container| container.end.name)
+                .collect::<Vec<_>>()
+                .join(" "))
         };
+
         for (text, expected) in [
             ("shop/db", "db-1 db-2"),
             ("db.shop", "db-1 db-2"),
@@ -312,6 +319,7 @@ mod tests {
         ] {
             assert_eq!(resolve(text, None), Ok(expected.to_owned()), "{text}");
         }
+
         assert_eq!(resolve("db", Some("blog")), Ok("db-3".to_owned()));
         assert!(matches!(
             resolve("db", None),
@@ -331,6 +339,7 @@ mod tests {
             addresses: vec![[10, 32, 0, number].into()],
             ..Container::default()
         };
+
         for (first, expected) in [("web", 1), ("web-1", 2)] {
             let view = ClusterView {
                 elsewhere: vec![container(first, 1), container("web-2", 2)],

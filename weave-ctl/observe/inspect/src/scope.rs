@@ -1,4 +1,5 @@
-//! Limits questions and answers to the projects of a host's scope (control.md 9.1).
+//! A host can be limited to certain projects: its *scope*. This module filters cluster queries, so
+//! that such a host neither learns nor reports anything about other projects (control.md 9.1).
 
 use std::collections::BTreeMap;
 

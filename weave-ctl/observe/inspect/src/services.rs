@@ -1,5 +1,7 @@
-//! Kubernetes Services and nodes as network policy sees them: after kube-proxy has translated a
-//! connection. No I/O.
+//! Translates Kubernetes Services into the pods and nodes behind them. Network policy only sees a
+//! connection after kube-proxy has translated it, so checks and suggested rules must do the same.
+//! `ClusterView::call` resolves one call to a `ServiceCall`, and `ClusterView::judged` translates
+//! recorded traffic. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -19,9 +21,9 @@ pub struct ServiceCall {
     pub service: String,
     /// ClusterIPs to which the pod connects; none if the Service is headless.
     pub frontends: Vec<IpAddr>,
-    /// Whether the pod has to look the Service up.
+    /// Whether the pod connects by name, and so has to look the Service up in DNS.
     pub is_by_name: bool,
-    /// Never empty.
+    /// Addresses and ports of the Service's ready endpoints. Never empty.
     backends: Vec<SocketAddr>,
     /// Whether a pod reaches only the backends on its own node.
     is_node_local: bool,
@@ -36,8 +38,8 @@ pub struct BrokenService {
 }
 
 impl ClusterView {
-    /// Returns the call that a pod in the namespace `near` makes when it connects to a name or
-    /// address; `None` unless that is a Service's.
+    /// Returns the call that a pod in the namespace `near` makes when it connects to a name or address.
+    /// Returns `None` if `text` doesn't refer to a Service.
     #[must_use]
     pub fn call(
         &self,
@@ -49,15 +51,15 @@ impl ClusterView {
             return self.in_other_namespace(text, near, port).map(Err);
         };
 
-        // A ClusterIP answers no ICMP, so the pods of that name are meant.
+        // A ClusterIP doesn't answer ICMP. So if pods have this name too, assume that the user means them.
         if !has_ports(port.protocol) && self.resolve(text, Some(near)).is_ok() {
             return None;
         }
         Some(call(service, text.parse().ok(), port))
     }
 
-    /// Explains that a short name is only that of another namespace's Service, which the pod's
-    /// resolver does not find.
+    /// Returns an explanation if a short name only matches a Service in another namespace, which the
+    /// pod's resolver would not find.
     fn in_other_namespace(&self, text: &str, near: &str, port: Port) -> Option<BrokenService> {
         let mut services = self.kubernetes.as_ref()?.services.iter();
         let Service { namespace, .. } = services.find(|service| service.name == text)?;
@@ -80,8 +82,8 @@ impl ClusterView {
         })
     }
 
-    /// Returns the name for which a Service of the type `ExternalName` stands, and any other text
-    /// unchanged.
+    /// Follows Services of the type `ExternalName`, and returns the name that they finally point to. Any
+    /// other text is returned unchanged.
     #[must_use]
     pub fn follow_aliases<'a>(&'a self, text: &'a str, near: &str) -> &'a str {
         std::iter::successors(Some(text), |name| {
@@ -131,9 +133,9 @@ impl ClusterView {
         Ok(backends)
     }
 
-    /// Returns the aggregates with the ends that network policy judges, and a warning for each call
-    /// that it cannot follow, with the caller. A call to a Service counts as one to each of its
-    /// backends, since the next one may go to any.
+    /// Returns the aggregates with the ends that network policy sees. A call to a Service counts as a call
+    /// to each of its backends, since the next call may go to any of them. Also returns a warning, paired
+    /// with the caller, for each call that can't be translated.
     #[must_use]
     pub fn judged(&self) -> (Vec<FlowAggregate>, BTreeSet<(End, String)>) {
         let mut warnings = BTreeSet::new();
@@ -177,7 +179,8 @@ impl ClusterView {
             }
         }
 
-        // A backend has also counted what `weave ping` has sent to its Service.
+        // A backend also counts the probes that `weave ping` sent to its Service. Mark them as probes there
+        // too, so that they aren't mistaken for real traffic.
         let mut probes = BTreeMap::<_, u64>::new();
         for ((key, _), aggregate) in &translated {
             let sum = probes.entry(key).or_default();
@@ -193,9 +196,9 @@ impl ClusterView {
         (direct, warnings)
     }
 
-    /// Returns whether connections from a pod's own node may be those of outside clients of a
-    /// NodePort, which need a rule. They look like the node's own. The calls of pods to that port
-    /// look the same, but are known from their other end.
+    /// Returns whether connections that seem to come from a pod's own node may really come from outside
+    /// clients of a NodePort. The node masquerades those, and they need a rule. Calls from pods to the
+    /// NodePort look the same, so they are subtracted using the counts at the calling pods.
     fn may_be_masqueraded(
         &self,
         directory: &ClusterDirectory,
@@ -229,8 +232,8 @@ impl ClusterView {
         aggregate.connections > by_pods
     }
 
-    /// Returns the connections that another node opens for a client of its NodePort. A backend on
-    /// that node counts them as its host's, but they need a rule.
+    /// Returns the connections that another node opens to backends on behalf of a client of its NodePort.
+    /// A backend on that node records them as coming from its own host, but they still need a rule.
     fn passed_on(
         &self,
         directory: &ClusterDirectory,
@@ -353,8 +356,8 @@ fn is_own_backend(directory: &ClusterDirectory, aggregate: &FlowAggregate, backe
     backend.kind != Kind::Container || namespace == Some(&backend.namespace)
 }
 
-/// Returns the present backends of the aggregate's server; `None` unless the client's node
-/// translates it.
+/// Returns the current backends of the aggregate's server, or `None` if the client's node doesn't
+/// translate connections to that server.
 fn backends<'a>(
     directory: &'a ClusterDirectory,
     aggregate: &FlowAggregate,
@@ -372,8 +375,8 @@ fn backends<'a>(
     Some(port.map_or(&[], |port| port.backends.as_slice()))
 }
 
-/// Names an end that is no pod. A pod's own node is a node like any other, as the pod may run
-/// elsewhere tomorrow.
+/// Names an end that isn't a pod, as either a node or a plain address. A pod's own node gets no
+/// special treatment, because the pod may later be scheduled elsewhere.
 fn node_or_address(directory: &ClusterDirectory, end: End) -> End {
     let address = match end.address {
         Some(address) if end.kind != Kind::Container => address,
@@ -422,6 +425,7 @@ mod tests {
             ],
             "nodes": [{"name": "h1", "addresses": ["192.0.2.1"], "internal": ["192.0.2.1"], "bridge": ["10.32.0.9"]}],
         });
+
         let pod = |name, last| Container {
             end: aggregate(name, name, 0).to,
             addresses: vec![[10, 32, 0, last].into()],
@@ -457,6 +461,7 @@ mod tests {
             let call = view.call(text, near, port)?;
             Some(call.map_or_else(|broken| broken.what, |call| format!("{:?}", call.backends)))
         };
+
         for text in [
             "web",
             "shop/web",
@@ -469,6 +474,7 @@ mod tests {
                 "[10.32.0.1:8080, 10.32.0.2:8080]"
             );
         }
+
         assert_eq!(
             backends("headless", "shop", tcp(5)).unwrap(),
             "[10.32.0.1:5]"
@@ -506,9 +512,10 @@ mod tests {
     fn a_service_gives_no_claim_to_the_pods_of_another_namespace() {
         let mut view = cluster(vec![call_to("shop", "web", 80)]);
         view.hosts[0].containers[1].end.namespace = "vault".to_owned();
+
         let (judged, warnings) = view.judged();
         assert_eq!(
-            Vec::from_iter(judged.iter().map(|one| &one.to.name)),
+            judged.iter().map(|flow| &flow.to.name).collect::<Vec<_>>(),
             ["web-1"]
         );
         assert_eq!(warnings.len(), 1);
@@ -532,7 +539,9 @@ mod tests {
                 ..aggregate("", "web-1", 9443)
             },
         ]);
+
         assert_eq!(view.aggregates().len(), 3);
+
         let (judged, warnings) = view.judged();
         let expected = [
             "node h1 -> shop/web-1 9443/tcp",
@@ -541,7 +550,7 @@ mod tests {
             "shop/client -> node h1 6443/tcp",
         ];
         assert_eq!(
-            Vec::from_iter(judged.iter().map(ToString::to_string)),
+            judged.iter().map(ToString::to_string).collect::<Vec<_>>(),
             expected
         );
         assert_eq!(judged[0].from.address, Some([192, 0, 2, 1].into()));
@@ -556,7 +565,8 @@ mod tests {
             ..aggregate("", "web-1", 80)
         };
         let folded = view.folded(["192.0.2.1", "10.32.0.9", "192.0.2.2"].map(from));
-        let clients = Vec::from_iter(folded.values().map(|one| one.from.to_string()));
+
+        let clients: Vec<_> = folded.values().map(|flow| flow.from.to_string()).collect();
         assert_eq!(clients.len(), 2, "{clients:?}");
         assert!(clients.contains(&"host h1".to_owned()), "{clients:?}");
     }
@@ -576,6 +586,7 @@ mod tests {
             at_client: true,
             ..aggregate("client", "", 30000)
         };
+
         let has_rule_for_node = |aggregates| {
             let mut view = cluster(aggregates);
             view.kubernetes.as_mut().unwrap().node_ports.push(NodePort {
@@ -590,8 +601,9 @@ mod tests {
             view.judged()
                 .0
                 .iter()
-                .any(|one| one.from.kind == Kind::Node)
+                .any(|flow| flow.from.kind == Kind::Node)
         };
+
         assert!(has_rule_for_node(vec![from_host(8080)]));
         assert!(!has_rule_for_node(vec![from_host(9090)]));
         assert!(!has_rule_for_node(vec![from_host(8080), by_pod]));
@@ -605,7 +617,7 @@ mod tests {
         };
         let (judged, _) = cluster(vec![probe, aggregate("client", "web-1", 8080)]).judged();
         assert!(
-            judged.iter().all(|one| one.probes >= one.connections),
+            judged.iter().all(|flow| flow.probes >= flow.connections),
             "{judged:?}"
         );
     }

@@ -1,8 +1,8 @@
-//! Network policies that allow exactly the aggregates that were seen. No I/O.
+//! Suggests network policies that allow exactly the traffic that was observed. No I/O.
 //!
 //! `suggest` writes one NetworkPolicy for each service, and a ClusterNetworkPolicy for the domains
 //! that it connects to. Traffic that no rule can or should allow gets a warning instead. The
-//! documents are then parsed again and checked against the observed traffic; a `Suggestion` holds
+//! documents are then parsed again and checked against the observed traffic; a `Suggestion` contains
 //! the result.
 
 mod domains;
@@ -24,7 +24,8 @@ use crate::merge::some_of;
 use crate::messages::{End, FlowAggregate, Kind};
 use workloads::Workloads;
 
-/// First of the addresses that stand for domains in the check of a suggestion (RFC 3849).
+/// First of the placeholder addresses that represent domains when a suggestion is checked. They come
+/// from the documentation prefix (RFC 3849).
 const DOMAINS: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0);
 /// Maximum length of the part of a document's name that names the service.
 const MAX_NAME: usize = 50;
@@ -34,8 +35,8 @@ const MAX_NAME: usize = 50;
 pub struct Suggestion {
     /// Documents in YAML: one for each service, and another if it connects to domains.
     pub documents: Vec<String>,
-    /// Values of the label `weave.egress` that allow the same egress, by the services that connect
-    /// to domains.
+    /// For each service that connects to domains, a value for the label `weave.egress` that allows the
+    /// same egress traffic.
     pub labels: BTreeMap<String, String>,
     /// Number of observed aggregates that the documents were found to allow.
     pub checked: usize,
@@ -45,12 +46,12 @@ pub struct Suggestion {
     pub denied: Vec<String>,
 }
 
-/// Ports by the peer of a rule in YAML.
+/// Allowed ports for each peer. The key is the peer as it is written in YAML.
 type Rules = BTreeMap<String, BTreeSet<Port>>;
 
-/// Writes a NetworkPolicy for the service of each of `subjects`, and checks it against the allowed
-/// ones of `aggregates`. `exported` are the ports that `weave service` or Docker opens to
-/// everybody, and `running` all containers that a selector could match.
+/// Writes a NetworkPolicy for the service of each of `subjects`, and checks that it permits the
+/// `aggregates` that were allowed. `exported` lists the ports that `weave service` or Docker opens to
+/// everybody, and `running` lists all containers that a selector could match.
 ///
 /// # Errors
 /// Fails if a name or label is not valid in a document.
@@ -92,166 +93,308 @@ impl FlowAggregate {
     }
 }
 
-/// As [`suggest`], for ends that have their final selectors.
+/// Does the work of `suggest`, once the ends' selectors have been narrowed to their final form.
 fn write(
     subjects: &[End],
     aggregates: &[FlowAggregate],
     exported: &[(End, u16)],
     workloads: &Workloads<'_>,
 ) -> Result<Suggestion, PolicyError> {
-    let mut result = Suggestion::default();
-    let mut services = BTreeMap::<_, (&str, [Rules; 2])>::new();
-    let mut named = BTreeMap::<_, Rules>::new();
-
+    let mut draft = PolicyDraft::default();
     for end in subjects {
-        if end.selector.is_empty() {
-            let warning = format!("{end} has no labels, so it gets no policy");
-            result.warnings.insert(warning);
-        } else {
-            services
-                .entry((&end.namespace, &end.selector))
-                .or_insert((&end.service, Default::default()));
-        }
+        draft.add_subject(end);
     }
-
     for (end, number) in exported {
-        if let Some((_, [ingress, _])) = services.get_mut(&(&end.namespace, &end.selector)) {
-            let mut ports: BTreeSet<_> = aggregates
-                .iter()
-                .filter(|aggregate| aggregate.to == *end)
-                .map(|aggregate| aggregate.port)
-                .filter(|port| port.number == *number)
-                .collect();
-            ports.insert(Port {
-                protocol: TCP,
-                number: *number,
-            });
-            for all in ["0.0.0.0/0", "::/0"] {
-                let block = format!("ipBlock: {{cidr: \"{all}\"}}");
-                ingress.entry(block).or_default().extend(&ports);
-            }
-            result.warnings.insert(format!(
-                "port {number} of {} is exported or published, and its clients are unknown, so it is open to all",
-                end.folded()
-            ));
-        }
+        draft.open_to_all(end, *number, aggregates);
     }
-
-    let mut covered = Vec::new();
-    // Traffic that is no evidence of need. Another replica, or a call through a Service, may still
-    // give it a rule.
-    let mut unproven = Vec::new();
     for aggregate in aggregates.iter().filter(|aggregate| !aggregate.denied) {
-        let mut is_covered = false;
-        let what = format!(
-            "{} -> {} {}",
-            aggregate.from.folded(),
-            aggregate.to.folded(),
-            aggregate.port
-        );
-        for (direction, own, other) in [
-            (0, &aggregate.to, &aggregate.from),
-            (1, &aggregate.from, &aggregate.to),
-        ] {
-            let Some((_, rules)) = services.get_mut(&(&own.namespace, &own.selector)) else {
-                continue;
-            };
-
-            let warning = match other.kind {
-                Kind::Host if direction == 1 && other.address.is_none() => None,
-                Kind::Domain if other.is_service_record() => None,
-                Kind::Outside if direction == 1 && other.address.is_none() => Some(format!(
-                    "the DNS server {other} gets no rule, because WeaveDNS asks it for containers with egress rules"
-                )),
-                _ if aggregate.is_only_probed()
-                    || (has_ports(aggregate.port.protocol) && !aggregate.answered) =>
-                {
-                    unproven.push(aggregate);
-                    None
-                }
-                Kind::Domain if other.is_public_domain() && has_ports(aggregate.port.protocol) => {
-                    let domains = named.entry((&own.namespace, &own.selector)).or_default();
-                    domains
-                        .entry(other.name.clone())
-                        .or_default()
-                        .insert(aggregate.port);
-                    is_covered = true;
-                    aggregate.rule.as_ref().map(|_| {
-                        format!("{what} is allowed, although a policy in audit mode would deny it")
-                    })
-                }
-                Kind::Domain if other.address.is_none() => {
-                    Some(format!("{what} is not allowed: a rule cannot name it"))
-                }
-                Kind::Host | Kind::Outside
-                    if direction == 0
-                        && exported.contains(&(own.clone(), aggregate.port.number)) =>
-                {
-                    None
-                }
-                _ if other.selector.is_empty() && other.address.is_none() => Some(format!(
-                    "{what} is not allowed: one end was gone before it had a name"
-                )),
-                Kind::Host if direction == 0 => Some(format!(
-                    "{} has clients on its host, which need no rule; those that the host masquerades need an ipBlock",
-                    own.folded()
-                )),
-                _ if !has_ports(aggregate.port.protocol) => {
-                    Some(format!("{what} is not allowed: a rule cannot name it"))
-                }
-                _ => {
-                    let ports = rules[direction].entry(peer(own, other)).or_default();
-                    ports.insert(aggregate.port);
-                    is_covered = true;
-                    match other.kind {
-                        _ if aggregate.rule.is_some() => Some(format!(
-                            "{what} is allowed, although a policy in audit mode would deny it"
-                        )),
-                        _ if !other.selector.is_empty() => None,
-                        Kind::Container => Some(format!(
-                            "{other} has no labels that last, so it is allowed by its address, and its successor is denied: give it a label"
-                        )),
-                        Kind::Node if direction == 0 => Some(format!(
-                            "{what} is allowed by the address of {other}, which also admits every pod that uses a NodePort or host port there"
-                        )),
-                        _ if other.address.is_some_and(is_metadata) => Some(format!(
-                            "{what} is allowed, although clouds hand out the host's credentials there"
-                        )),
-                        Kind::Domain => Some(format!(
-                            "{other} has a private address, so it is allowed by that and not by its name"
-                        )),
-                        Kind::Host | Kind::Node => Some(format!(
-                            "{what} is allowed by the address of {other}: if other machines may take its place, widen that ipBlock to their subnet"
-                        )),
-                        Kind::Outside if direction == 1 && other.address.is_some_and(is_public) => {
-                            Some(format!(
-                                "{what} is allowed by its address, because weave has seen no lookup of it. If the client \
-                             resolved a name before weave started, restart the client and repeat this command"
-                            ))
-                        }
-                        _ => Some(format!(
-                            "{} talks with addresses of no known container: check its ipBlocks",
-                            own.folded()
-                        )),
-                    }
-                }
-            };
-            result.warnings.extend(warning);
-        }
-        covered.extend(is_covered.then_some(aggregate));
+        draft.add_traffic(aggregate, exported);
     }
 
-    result.warnings.extend(left_out(&unproven, &covered));
+    let PolicyDraft {
+        services,
+        mut covered,
+        unproven,
+        mut warnings,
+    } = draft;
+    warnings.extend(left_out(&unproven, &covered));
     let peers = covered
         .iter()
         .flat_map(|aggregate| [&aggregate.from, &aggregate.to]);
-    result
-        .warnings
-        .extend(workloads.overlaps(peers.chain(subjects)));
+    warnings.extend(workloads.overlaps(peers.chain(subjects)));
+    let mut result = Suggestion {
+        documents: render_documents(services),
+        warnings,
+        ..Suggestion::default()
+    };
 
+    // A call to a Service is also counted by the pod that received it, so remove the duplicates.
+    covered.sort_by_cached_key(|aggregate| aggregate.key());
+    covered.dedup_by_key(|aggregate| aggregate.key());
+    check(&mut result, &covered)?;
+    Ok(result)
+}
+
+/// The rules that one service needs.
+#[derive(Default)]
+struct ServiceRules<'a> {
+    name: &'a str,
+    ingress: Rules,
+    egress: Rules,
+    /// Egress ports by domain name.
+    domains: Rules,
+}
+
+/// The services that get a policy, by namespace and selector.
+type Services<'a> = BTreeMap<(&'a String, &'a Labels), ServiceRules<'a>>;
+
+/// The rules and warnings that have been collected so far.
+#[derive(Default)]
+struct PolicyDraft<'a> {
+    services: Services<'a>,
+    /// Traffic that a rule allows.
+    covered: Vec<&'a FlowAggregate>,
+    /// Traffic that doesn't prove that a rule is needed. Another replica, or a call through a Service,
+    /// may still lead to a rule that allows it.
+    unproven: Vec<&'a FlowAggregate>,
+    warnings: BTreeSet<String>,
+}
+
+impl<'a> PolicyDraft<'a> {
+    /// Starts an empty policy for the service of `end`, if it has labels to select it by.
+    fn add_subject(&mut self, end: &'a End) {
+        if end.selector.is_empty() {
+            let warning = format!("{end} has no labels, so it gets no policy");
+            self.warnings.insert(warning);
+        } else {
+            self.services
+                .entry((&end.namespace, &end.selector))
+                .or_insert_with(|| ServiceRules {
+                    name: &end.service,
+                    ..ServiceRules::default()
+                });
+        }
+    }
+
+    /// Allows every client to reach an exported port, over TCP and any other observed protocol.
+    fn open_to_all(&mut self, end: &'a End, number: u16, aggregates: &[FlowAggregate]) {
+        let Some(service) = self.services.get_mut(&(&end.namespace, &end.selector)) else {
+            return;
+        };
+
+        let mut ports: BTreeSet<_> = aggregates
+            .iter()
+            .filter(|aggregate| aggregate.to == *end)
+            .map(|aggregate| aggregate.port)
+            .filter(|port| port.number == number)
+            .collect();
+        ports.insert(Port {
+            protocol: TCP,
+            number,
+        });
+        for all in ["0.0.0.0/0", "::/0"] {
+            let block = format!("ipBlock: {{cidr: \"{all}\"}}");
+            service.ingress.entry(block).or_default().extend(&ports);
+        }
+
+        self.warnings.insert(format!(
+            "port {number} of {} is exported or published, and its clients are unknown, so it is open to all",
+            end.folded()
+        ));
+    }
+
+    /// Adds the rules that an aggregate needs at its server and at its client.
+    fn add_traffic(&mut self, aggregate: &'a FlowAggregate, exported: &[(End, u16)]) {
+        let mut is_covered = false;
+        for side in TrafficSide::both(aggregate) {
+            let TrafficSide { own, other, .. } = side;
+            let Some(service) = self.services.get_mut(&(&own.namespace, &own.selector)) else {
+                continue;
+            };
+
+            match side.treatment(exported) {
+                Treatment::Skip => {}
+                Treatment::Warn(warning) => {
+                    self.warnings.insert(warning);
+                }
+                Treatment::Unproven => self.unproven.push(aggregate),
+                Treatment::AllowDomain => {
+                    let ports = service.domains.entry(other.name.clone()).or_default();
+                    ports.insert(aggregate.port);
+                    is_covered = true;
+                    self.warnings.extend(side.audit_warning());
+                }
+                Treatment::AllowPeer => {
+                    let rules = if side.is_egress {
+                        &mut service.egress
+                    } else {
+                        &mut service.ingress
+                    };
+                    rules
+                        .entry(peer(own, other))
+                        .or_default()
+                        .insert(aggregate.port);
+                    is_covered = true;
+                    self.warnings
+                        .extend(side.audit_warning().or_else(|| side.address_warning()));
+                }
+            }
+        }
+
+        self.covered.extend(is_covered.then_some(aggregate));
+    }
+}
+
+/// What a policy should do about one side of an aggregate.
+enum Treatment {
+    /// The traffic needs no rule.
+    Skip,
+    /// The traffic gets no rule, and the user is told why.
+    Warn(String),
+    /// The traffic was only a probe, or was never answered.
+    Unproven,
+    /// A rule allows the other end by its domain name.
+    AllowDomain,
+    /// A rule allows the other end by its labels or its address.
+    AllowPeer,
+}
+
+/// An aggregate as seen from one of its ends.
+#[derive(Clone, Copy)]
+struct TrafficSide<'a> {
+    aggregate: &'a FlowAggregate,
+    own: &'a End,
+    other: &'a End,
+    /// Whether `own` is the client.
+    is_egress: bool,
+}
+
+impl<'a> TrafficSide<'a> {
+    /// Returns the server's side and the client's side.
+    fn both(aggregate: &'a FlowAggregate) -> [Self; 2] {
+        let FlowAggregate { from, to, .. } = aggregate;
+        [
+            Self {
+                aggregate,
+                own: to,
+                other: from,
+                is_egress: false,
+            },
+            Self {
+                aggregate,
+                own: from,
+                other: to,
+                is_egress: true,
+            },
+        ]
+    }
+
+    /// Describes the traffic for a warning.
+    fn describe(self) -> String {
+        let (client, server, port) = folded_ends(self.aggregate);
+        format!("{client} -> {server} {port}")
+    }
+
+    /// Decides whether the traffic gets a rule, and of which kind.
+    fn treatment(self, exported: &[(End, u16)]) -> Treatment {
+        let Self {
+            aggregate,
+            own,
+            other,
+            is_egress,
+        } = self;
+        let what = self.describe();
+        let uses_ports = has_ports(aggregate.port.protocol);
+
+        match other.kind {
+            Kind::Host if is_egress && other.address.is_none() => Treatment::Skip,
+            Kind::Domain if other.is_service_record() => Treatment::Skip,
+            Kind::Outside if is_egress && other.address.is_none() => Treatment::Warn(format!(
+                "the DNS server {other} gets no rule, because WeaveDNS asks it for containers with egress rules"
+            )),
+            _ if aggregate.is_only_probed() || (uses_ports && !aggregate.answered) => {
+                Treatment::Unproven
+            }
+            Kind::Domain if other.is_public_domain() && uses_ports => Treatment::AllowDomain,
+            Kind::Domain if other.address.is_none() => {
+                Treatment::Warn(format!("{what} is not allowed: a rule cannot name it"))
+            }
+            Kind::Host | Kind::Outside
+                if !is_egress && exported.contains(&(own.clone(), aggregate.port.number)) =>
+            {
+                Treatment::Skip
+            }
+            _ if other.selector.is_empty() && other.address.is_none() => Treatment::Warn(format!(
+                "{what} is not allowed: one end was gone before it had a name"
+            )),
+            Kind::Host if !is_egress => Treatment::Warn(format!(
+                "{} has clients on its host, which need no rule; those that the host masquerades need an ipBlock",
+                own.folded()
+            )),
+            _ if !uses_ports => {
+                Treatment::Warn(format!("{what} is not allowed: a rule cannot name it"))
+            }
+            _ => Treatment::AllowPeer,
+        }
+    }
+
+    /// Returns a warning if the new rule allows traffic that a policy in audit mode would deny.
+    fn audit_warning(self) -> Option<String> {
+        let what = self.describe();
+        self.aggregate
+            .rule
+            .is_some()
+            .then(|| format!("{what} is allowed, although a policy in audit mode would deny it"))
+    }
+
+    /// Returns a warning if the rule has to identify the other end by its address instead of labels.
+    fn address_warning(self) -> Option<String> {
+        let Self {
+            own,
+            other,
+            is_egress,
+            ..
+        } = self;
+        if !other.selector.is_empty() {
+            return None;
+        }
+
+        let what = self.describe();
+        Some(match other.kind {
+            Kind::Container => format!(
+                "{other} has no labels that last, so it is allowed by its address, and its successor is denied: give it a label"
+            ),
+            Kind::Node if !is_egress => format!(
+                "{what} is allowed by the address of {other}, which also admits every pod that uses a NodePort or host port there"
+            ),
+            _ if other.address.is_some_and(is_metadata) => {
+                format!("{what} is allowed, although clouds hand out the host's credentials there")
+            }
+            Kind::Domain => format!(
+                "{other} has a private address, so it is allowed by that and not by its name"
+            ),
+            Kind::Host | Kind::Node => format!(
+                "{what} is allowed by the address of {other}: if other machines may take its place, widen that ipBlock to their subnet"
+            ),
+            Kind::Outside if is_egress && other.address.is_some_and(is_public) => format!(
+                "{what} is allowed by its address, because weave has seen no lookup of it. If the client \
+                 resolved a name before weave started, restart the client and repeat this command"
+            ),
+            _ => format!(
+                "{} talks with addresses of no known container: check its ipBlocks",
+                own.folded()
+            ),
+        })
+    }
+}
+
+/// Formats each service's rules as YAML documents with unique names.
+fn render_documents(services: Services<'_>) -> Vec<String> {
+    let mut documents = Vec::new();
     let mut taken = BTreeSet::new();
-    for ((namespace, selector), (service, [ingress, egress])) in services {
+    for ((namespace, selector), service) in services {
         let name = service
+            .name
             .to_lowercase()
             .replace(|c: char| !c.is_ascii_alphanumeric(), "-");
         let name = format!("{name:.MAX_NAME$}");
@@ -262,26 +405,25 @@ fn write(
             .find(|name| taken.insert((namespace, name.clone())))
             .unwrap_or_default();
 
-        result.documents.push(format!(
+        documents.push(format!(
             "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: {name}, namespace: {}}}\nspec:\n  \
              podSelector: {}\n  policyTypes: [Ingress, Egress]\n{}{}",
             json!(namespace),
             matching(selector),
-            section("ingress", "from", &ingress),
-            section("egress", "to", &egress),
+            section("ingress", "from", &service.ingress),
+            section("egress", "to", &service.egress),
         ));
-        if let Some(domains) = named.get(&(namespace, selector)) {
-            result
-                .documents
-                .extend(domains::documents(&name, namespace, selector, domains));
+        if !service.domains.is_empty() {
+            documents.extend(domains::documents(
+                &name,
+                namespace,
+                selector,
+                &service.domains,
+            ));
         }
     }
 
-    // A call to a Service is also counted by the pod that got it.
-    covered.sort_by_cached_key(|aggregate| aggregate.key());
-    covered.dedup_by_key(|aggregate| aggregate.key());
-    check(&mut result, &covered)?;
-    Ok(result)
+    documents
 }
 
 /// Returns the client, server and port of an aggregate, with replicas folded.
@@ -300,7 +442,7 @@ fn left_out(unproven: &[&FlowAggregate], covered: &[&FlowAggregate]) -> Vec<Stri
     let mut unanswered = BTreeMap::<End, BTreeSet<String>>::new();
     for aggregate in unproven {
         let (client, server, port) = folded_ends(aggregate);
-        // `weave ping` sends ICMP of its own accord.
+        // Don't warn about ICMP, which `weave ping` sends in addition to the test that was asked for.
         if !has_ports(port.protocol) || allowed.contains(&folded_ends(aggregate)) {
             continue;
         }
@@ -388,7 +530,7 @@ fn port_item(port: &Port) -> String {
     format!("{{port: {}, protocol: {protocol}}}", port.number)
 }
 
-/// Reads the documents back, and asks the evaluator of network policy about each aggregate.
+/// Parses the suggested documents again, and checks each aggregate against them.
 fn check(result: &mut Suggestion, aggregates: &[&FlowAggregate]) -> Result<(), PolicyError> {
     let mut world = World::default();
     let mut addresses = BTreeMap::<&End, IpAddr>::new();
@@ -399,7 +541,7 @@ fn check(result: &mut Suggestion, aggregates: &[&FlowAggregate]) -> Result<(), P
         .iter()
         .flat_map(|aggregate| [&aggregate.from, &aggregate.to]);
     for end in ends.filter(|end| !end.selector.is_empty()) {
-        // Addresses from the block for discarded packets (RFC 6666) stand for the containers.
+        // Give each container a placeholder address from the discard-only prefix (RFC 6666).
         let instance = addresses.len() as u64;
         let next = Ipv6Addr::from((1 << 120) | u128::from(instance));
         let address = *addresses.entry(end).or_insert(next.into());
@@ -483,6 +625,7 @@ mod tests {
                 ..aggregate("web-2", "db", 22)
             },
         ]);
+
         let result = suggest(
             &[&aggregates[0].from, &aggregates[1].from, &aggregates[0].to],
             &[],
@@ -490,6 +633,7 @@ mod tests {
             &[(&aggregates[0].from, 80)],
         )
         .unwrap();
+
         assert_eq!(
             (result.documents.len(), result.checked, result.denied.len()),
             (2, 4, 0)
@@ -551,6 +695,7 @@ mod tests {
         };
         let seen = [call(&old)];
         let db = &seen[0].to;
+
         let mut result = suggest(&[db], &[&new, &test], &seen, &[]).unwrap();
         assert!(
             result.warnings.is_empty() && !result.documents[0].contains("team"),
@@ -591,6 +736,7 @@ mod tests {
             ..aggregate("web-2", "db", 5432)
         };
         let seen = [aggregate("web-1", "db", 5432), probed];
+
         let result = suggest(&[&seen[0].to], &[], &seen, &[]).unwrap();
         assert!(result.warnings.is_empty(), "{result:?}");
     }
@@ -605,6 +751,7 @@ mod tests {
             answered,
             ..aggregate("web", "db", 0)
         });
+
         let result = suggest(&[&seen[0].to], &[], &seen, &[]).unwrap();
         assert!(result.documents[0].contains("ports: [{port: 53, protocol: UDP}]"));
         assert!(

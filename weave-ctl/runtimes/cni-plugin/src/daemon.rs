@@ -68,6 +68,7 @@ mod tests {
         let whole = "HTTP/1.1 400 Bad Request\r\nContent-Length: 2\r\n\r\n{}";
         let parsed = parse(whole);
         assert!(parsed.is_some_and(|response| response.status == 400 && response.body == "{}"));
+
         for end in 0..whole.len() {
             assert!(
                 whole.get(..end).is_some_and(|part| parse(part).is_none()),

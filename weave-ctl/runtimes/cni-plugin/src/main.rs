@@ -2,8 +2,8 @@
 //! (containerd, podman 4, Nomad), and a plugin of netavark (podman 5). Passes each call to the
 //! daemon and prints the response (control.md 5.2).
 //!
-//! Runs for every container that starts or ends, in whatever environment the runtime has, so it is
-//! static and small.
+//! The program runs whenever a container starts or stops, in whatever environment the runtime
+//! provides, so it is small and statically linked.
 
 mod daemon;
 mod pending;
@@ -49,7 +49,7 @@ fn main() -> ExitCode {
         Ok(None) => {
             let text = "This program is a plugin of CNI and netavark, which container runtimes run; see \
                         'weave-ctl cni --help'.";
-            // A failure to write the message cannot be reported.
+            // Ignore a failure to print, as there is nowhere left to report it.
             let _ = writeln!(io::stderr(), "{text}");
             return ExitCode::FAILURE;
         }
@@ -117,8 +117,8 @@ impl RuntimeCall {
         matches!(self.command.as_str(), "DEL" | "teardown")
     }
 
-    /// Asks the daemon. A daemon that is starting or stopping counts as absent, so that a DEL is
-    /// saved for later: podman never repeats a failed DEL.
+    /// Sends the call to the daemon. A daemon that is starting or stopping is treated as absent, so that
+    /// a DEL gets saved for later. That is necessary because podman never repeats a failed DEL.
     fn request(&self) -> io::Result<DaemonResponse> {
         let response = daemon::request(&self.body)?;
         let is_postponed =
@@ -140,8 +140,8 @@ impl RuntimeCall {
         if self.is_detach() {
             return match pending::save(&self.body) {
                 Ok(()) => {
-                    // A daemon that has started meanwhile may have missed the file. Any call makes
-                    // it look again.
+                    // A daemon that started just now may have missed the saved file. Send the request once
+                    // more, because any call makes the daemon look for saved requests.
                     if error.kind() != io::ErrorKind::WouldBlock {
                         let _ = self.request();
                     }
@@ -165,7 +165,7 @@ impl RuntimeCall {
     fn finish(&self, response: DaemonResponse) -> (String, ExitCode) {
         match response.status {
             200 | 204 => (response.body, ExitCode::SUCCESS),
-            // An error in the runtime's format.
+            // The body is an error that is already in the runtime's format, so print it unchanged.
             422 => (response.body, ExitCode::FAILURE),
             status => {
                 let text = format!(

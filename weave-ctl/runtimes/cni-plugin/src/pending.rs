@@ -8,7 +8,8 @@ use std::os::unix::fs::DirBuilderExt as _;
 
 use super::daemon::directory;
 
-/// Saves a request durably. The same request has the same file, so that repetitions take no space.
+/// Saves a request durably. The file is named after a hash of the request, so repeating a request
+/// doesn't create more files.
 pub(crate) fn save(body: &[u8]) -> io::Result<()> {
     let directory = directory("WEAVE_DATA_DIR", "/var/lib/weave").join("cni");
     DirBuilder::new()
@@ -22,7 +23,7 @@ pub(crate) fn save(body: &[u8]) -> io::Result<()> {
     let new = file.with_extension(format!("{}.new", std::process::id()));
 
     fs::write(&new, body)?;
-    // Containers often end because the host shuts down.
+    // Flush to disk, because containers often stop when the host is about to shut down.
     File::open(&new)?.sync_all()?;
     fs::rename(&new, &file)?;
     File::open(&directory)?.sync_all()

@@ -48,12 +48,14 @@ mod tests {
     #[test]
     fn variables_and_input_are_separated() {
         let call = PluginCall::parse(b"CNI_COMMAND=ADD\0CNI_ARGS=A=1;B=2\0\0{\"a\": 1}\0").unwrap();
+
         assert_eq!(call.variable("CNI_COMMAND"), "ADD");
         assert_eq!(call.variable("CNI_ARGS"), "A=1;B=2");
         assert_eq!(
             (call.variable("CNI_PATH"), call.input),
             ("", &b"{\"a\": 1}\0"[..])
         );
+
         for damaged in [&b""[..], b"A=1", b"A=1\0", b"A\0\0", b"A=\xff\0\0"] {
             assert_eq!(PluginCall::parse(damaged), None, "{damaged:?}");
         }

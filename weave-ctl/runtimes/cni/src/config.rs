@@ -1,5 +1,6 @@
-//! Network configuration of a CNI plugin (control.md 5.3). A value `null` is the same as a missing
-//! one, except that a list of attachments is then empty.
+//! The network configuration that a CNI runtime passes to the plugin as JSON (control.md 5.3).
+//! `Config` contains both the user's settings and the fields that the runtime adds for each call.
+//! A `null` is treated like a missing value, except that a `null` list of attachments is empty.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,7 +22,7 @@ pub struct Config {
     pub(crate) name: Option<String>,
     /// Named network of weave that containers join, instead of the default network.
     pub(crate) network: Option<String>,
-    /// Whether the named network has no exit.
+    /// Whether the named network's containers are cut off from everything outside that network.
     pub(crate) internal: Option<bool>,
     /// MTU of the container's interface, in bytes; 0 or nothing for the MTU of the bridge.
     pub mtu: Option<u32>,
@@ -30,11 +31,12 @@ pub struct Config {
     pub(crate) is_gateway: Option<bool>,
     pub(crate) ip_masq: Option<bool>,
     pub ipam: Option<Ipam>,
-    /// Copied to the result.
+    /// DNS settings, which are copied to the result unchanged.
     pub dns: Option<Map<String, Value>>,
     pub(crate) runtime_config: Option<RuntimeConfig>,
     pub(crate) args: Option<Args>,
-    /// Result of ADD, for CHECK and DEL. For ADD, the result of the plugins before this one.
+    /// For CHECK and DEL, the result of the earlier ADD. For ADD, the result of the previous plugins in
+    /// the chain.
     pub prev_result: Option<Value>,
     /// Attachments that exist, for GC; `None` if the runtime has sent no list.
     #[serde(
@@ -43,8 +45,8 @@ pub struct Config {
         deserialize_with = "list"
     )]
     pub(crate) valid_attachments: Option<Vec<ValidAttachment>>,
-    /// The same list under the name that the specification had at first. libcni 1.2.3 and later
-    /// send both.
+    /// The same list as `valid_attachments`, under the name that the CNI specification first used.
+    /// libcni 1.2.3 and later send both.
     #[serde(rename = "cni.dev/attachments", default, deserialize_with = "list")]
     pub(crate) attachments: Option<Vec<ValidAttachment>>,
 }
@@ -80,7 +82,8 @@ impl Config {
         }
     }
 
-    /// Takes the subnet of a named network. An internal one has no default route.
+    /// Adopts the subnet of a named network. If the network is internal, also removes all routes, so
+    /// that containers get no default route.
     pub(crate) fn adapt_to(&mut self, network: &Network) {
         let ipam = self.ipam.get_or_insert_default();
         ipam.subnet = Some(network.subnet.to_string());
@@ -187,8 +190,8 @@ impl Config {
             .and_then(|runtime| runtime.bandwidth)
             .unwrap_or_default();
 
-        // Kubernetes has no setting for bursts. Its runtimes pass a huge placeholder, with which
-        // hundreds of megabytes would escape the limit.
+        // Kubernetes has no setting for bursts, and its runtimes pass a huge placeholder instead. Ignore
+        // it, or hundreds of megabytes could exceed the limit.
         [
             (given.ingress_rate, given.ingress_burst),
             (given.egress_rate, given.egress_burst),

@@ -22,15 +22,15 @@ const NETAVARK_DIRS: [&str; 4] = [
     "/usr/lib/netavark",
 ];
 
-/// Returns whether the network configuration is in use and needs [`PORTMAP`], and the directory of
-/// weave's plugin lacks it.
+/// Returns whether weave's network configuration is in use and needs the `portmap` plugin, but that
+/// plugin is not installed.
 #[must_use]
 pub fn missing_portmap() -> bool {
     // The DaemonSet mounts the node's directories below /host.
-    ["/host", ""].into_iter().any(lacks_portmap)
+    ["/host", ""].into_iter().any(is_portmap_missing_below)
 }
 
-fn lacks_portmap(root: &str) -> bool {
+fn is_portmap_missing_below(root: &str) -> bool {
     let config = std::fs::read_to_string(format!("{root}{CONF_DIR}/{CONFIG}")).unwrap_or_default();
     let plugins: Vec<_> = std::fs::read_dir(format!("{root}{BIN_DIR}"))
         .into_iter()
@@ -40,8 +40,9 @@ fn lacks_portmap(root: &str) -> bool {
         .collect();
     let has = |name: &str| plugins.iter().any(|plugin| plugin == name);
 
-    // Weave Net writes its files unasked, and podman 5 needs only a copy of the program. A runtime
-    // that uses the configuration has other plugins too, such as `loopback`.
+    // The configuration may exist without being used: Weave Net always installs it, and podman 5 only
+    // needs the program. In those cases, assume that it is unused if only weave's own plugins are
+    // installed, since a CNI runtime would need others too, such as `loopback`.
     let is_for_netavark = NETAVARK_DIRS
         .iter()
         .any(|directory| Path::new(&format!("{root}{directory}/weave")).exists());

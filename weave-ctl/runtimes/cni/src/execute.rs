@@ -1,5 +1,5 @@
-//! Executes the calls of runtimes (control.md 5): translates each into a request about an
-//! interface, and its result back.
+//! Executes the calls of container runtimes (control.md 5). Each call is translated into a request
+//! about a container's interface, and the result is translated back into the runtime's format.
 //!
 //! `Cni` is the daemon's side of the plugin. It handles ADD, DEL, CHECK, GC and STATUS for CNI
 //! runtimes, and their equivalents for netavark. Before each call it replays the detach requests
@@ -45,7 +45,8 @@ pub struct Cni {
     saved: Arc<Mutex<PathBuf>>,
     /// Held while the bridge gets an address.
     exposing: Arc<Mutex<()>>,
-    /// Shared by all running ADDs, whose gateways have no containers yet, and must not be removed.
+    /// Read-locked by every running ADD. This stops the cleanup of unused gateways from removing a
+    /// gateway whose first container is still being attached.
     adding: Arc<RwLock<()>>,
 }
 
@@ -92,7 +93,7 @@ impl Cni {
     /// If the call is invalid or fails.
     pub async fn run(&self, call: &[u8], process: Option<u32>) -> Result<String, PluginFailure> {
         self.clone().detach_pending().await;
-        // The runtime may be in a container, where paths refer to another file system.
+        // The runtime may itself run in a container, so resolve its paths relative to the plugin's root.
         let root = process.map_or_else(
             || "/".into(),
             |pid| PathBuf::from(format!("/proc/{pid}/root")),
@@ -100,8 +101,9 @@ impl Cni {
         self.execute(call, &root).await
     }
 
-    /// Executes the saved requests (control.md 5.2). All others wait for them, as the same
-    /// container may be attached again. A request stays saved if a later attempt may succeed.
+    /// Executes the detach requests that were saved while the daemon was not running (control.md 5.2).
+    /// New calls wait until this has finished, because they may attach the same container again. A
+    /// request stays saved if a later attempt may succeed.
     pub async fn detach_pending(self) {
         let directory = self.saved.lock().await;
         let files: Vec<_> = std::fs::read_dir(&*directory)
@@ -167,7 +169,8 @@ impl Cni {
             Err((error, _))
                 if error.code == CniErrorCode::Decode && call.variable("CNI_COMMAND") == "DEL" =>
             {
-                // The configuration is unreadable, so the network to release from is unknown.
+                // Without a readable configuration the network is unknown, so there is nothing that can be
+                // released. Report success anyway.
                 tracing::warn!(%error, "ignored a CNI request to detach a container");
                 return Ok(String::new());
             }
@@ -219,8 +222,9 @@ impl Cni {
             return Ok(());
         }
 
-        // Weave Net 2 used the container ID alone as the owner. While such an interface exists
-        // under another name, its addresses are kept.
+        // There is no record under this key, so the interface may date from Weave Net 2, which used the bare
+        // container ID as the owner. Detach an adopted interface that matches the request. Otherwise release
+        // that owner's addresses, unless it still has an interface with another name.
         let namespace = match Netns::open_below(root, &request.netns) {
             Ok(ns) => SavedNamespace::of(&ns, &request.netns).await.ok(),
             Err(_) => None,
@@ -260,9 +264,8 @@ impl Cni {
 
         let slot = self.endpoints.lock(&owner).await;
         let owned = self.endpoints.control().lookup(&owner).await?;
-        let differs = |text: String| Err(CniErrorCode::Other.error(text));
         if let Some(released) = ipv4(&expected.addresses).find(|cidr| !owned.contains(cidr)) {
-            return differs(format!(
+            return mismatch(format!(
                 "{released} does not belong to container {container} any more"
             ));
         }
@@ -275,7 +278,7 @@ impl Cni {
             None => None,
         };
         let Some(found) = found.filter(|found| found.ifname == *ifname) else {
-            return differs(format!(
+            return mismatch(format!(
                 "container {container} has lost its interface {ifname}"
             ));
         };
@@ -285,7 +288,7 @@ impl Cni {
             .mac
             .is_some_and(|mac| parse_mac(&mac) != Some(found.mac))
         {
-            return differs(format!("{subject} has another MAC address"));
+            return mismatch(format!("{subject} has another MAC address"));
         }
 
         let addresses = found.addresses();
@@ -294,22 +297,22 @@ impl Cni {
             .iter()
             .find(|address| !addresses.contains(address))
         {
-            return differs(format!("{subject} has lost its address {lost}"));
+            return mismatch(format!("{subject} has lost its address {lost}"));
         }
 
         let present = routes::list(&self.open_namespace(root, &request.netns)?, None).await?;
         let present: Vec<_> = present.iter().map(|route| route.destination).collect();
         let mut routes = expected.routes.iter();
         match routes.find(|route| !present.contains(&(route.network(), route.prefix()))) {
-            Some(lost) => differs(format!(
+            Some(lost) => mismatch(format!(
                 "container {container} has lost its route to {lost}"
             )),
             None => Ok(()),
         }
     }
 
-    /// Releases everything in a network that the runtime does not know any more. An error does not
-    /// stop the others.
+    /// Releases all interfaces on a network that the runtime no longer knows. A failure for one
+    /// interface doesn't stop the others from being released.
     async fn collect_garbage(&self, request: &CniRequest) -> Result<(), CniError> {
         let valid = request.config.valid_attachments();
         let owners = self.endpoints.control().owners().await?;
@@ -317,25 +320,34 @@ impl Cni {
             .iter()
             .filter_map(|(owner, _)| InterfaceId::from_owner(owner));
 
-        let release = |id: InterfaceId| async move {
-            let slot = self.endpoints.lock(&id.to_string()).await;
-            // `cnitool gc` sends no list at all. Only a vanished interface then shows that a
-            // container has ended.
-            if valid.is_some() || (!request.only_address && slot.port().await?.is_none()) {
-                tracing::info!(
-                    interface = %id,
-                    "releasing an interface that its container runtime does not know any more"
-                );
-                slot.detach(None).await?;
-            }
-            Ok(())
-        };
-
         let left_over = owners
             .filter(|id| id.is_left_over(&request.attachment.network, valid.unwrap_or_default()));
-        let releases: Vec<_> = left_over.map(release).collect();
+        let releases: Vec<_> = left_over
+            .map(|id| self.release_left_over(request, id))
+            .collect();
         let released = join_all(releases).await;
         released.into_iter().collect()
+    }
+
+    /// Detaches an interface that is missing from the runtime's list of valid attachments.
+    async fn release_left_over(
+        &self,
+        request: &CniRequest,
+        id: InterfaceId,
+    ) -> Result<(), CniError> {
+        let slot = self.endpoints.lock(&id.to_string()).await;
+
+        // `cnitool gc` sends no list at all. In that case, only release interfaces that have vanished, as
+        // that is the only sign that their containers have stopped.
+        let has_list = request.config.valid_attachments().is_some();
+        if has_list || (!request.only_address && slot.port().await?.is_none()) {
+            tracing::info!(
+                interface = %id,
+                "releasing an interface that its container runtime does not know any more"
+            );
+            slot.detach(None).await?;
+        }
+        Ok(())
     }
 
     /// Checks that containers can be attached.
@@ -355,4 +367,9 @@ impl Cni {
 
         Err(CniErrorCode::NotAvailable.error(why))
     }
+}
+
+/// Returns the result of a CHECK that has found a difference.
+fn mismatch(text: String) -> Result<(), CniError> {
+    Err(CniErrorCode::Other.error(text))
 }

@@ -7,7 +7,7 @@ use weave_host_net::bridge::HOST_END;
 
 use super::config::ValidAttachment;
 
-/// Prefix of the owner in address allocation.
+/// First part of the owner name under which a CNI interface's addresses are allocated.
 const PREFIX: &str = "cni";
 /// Digits of `InterfaceId::port_id`.
 const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
@@ -38,8 +38,8 @@ impl InterfaceId {
         })
     }
 
-    /// Returns the name of the host end as in Weave Net, with the beginning of the container's ID
-    /// (wire.md 9.2).
+    /// Returns the name of the interface's host end. As in Weave Net, it contains the beginning of the
+    /// container's ID (wire.md 9.2).
     #[must_use]
     pub(crate) fn port(&self) -> String {
         let valid: String = self
@@ -108,6 +108,7 @@ mod tests {
         let text = "cni:weave:0123abcd:eth0";
         let attachment = InterfaceId::from_owner(text).unwrap();
         assert_eq!(attachment.to_string(), text);
+
         for other in [
             "netns:a",
             "weave:expose",
@@ -128,6 +129,7 @@ mod tests {
                     .port_id()
             })
             .collect();
+
         assert_eq!(ids.len(), 2000);
         assert!(
             ids.iter()
@@ -146,6 +148,7 @@ mod tests {
                 .unwrap()
                 .is_left_over("weave", &valid)
         };
+
         assert!(!left("cni:weave:a:eth0") && !left("cni:other:b:eth0"));
         assert!(left("cni:weave:a:eth1") && left("cni:weave:b:eth0"));
     }

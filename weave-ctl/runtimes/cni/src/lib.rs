@@ -1,6 +1,6 @@
-//! Messages of container runtimes that attach containers through a plugin: CNI (containerd, podman
-//! 4, Nomad) and netavark (podman 5). Parses their requests, has them executed, and formats results
-//! and errors (control.md 5).
+//! The daemon's side of the plugins for container runtimes: CNI (containerd, podman 4, Nomad) and
+//! netavark (podman 5). The plugin program forwards each call to `execute::Cni`, which parses it,
+//! executes it, and formats the result or error for the runtime (control.md 5).
 #![forbid(unsafe_code)]
 
 mod call;

@@ -1,5 +1,8 @@
 //! Requests from netavark, which calls plugins for podman 5
 //! (<https://github.com/containers/netavark>, plugin-API.md).
+//!
+//! `parse` answers `info` and `create` directly, and translates `setup` and `teardown` into the
+//! equivalent `CniRequest`, so that the rest of the crate handles both kinds of runtime alike.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,9 +21,9 @@ use super::version::CniVersion;
 
 /// Version of the interface between netavark and its plugins.
 const API_VERSION: &str = "1.0.0";
-/// Beginning of the options that give a label to all containers of a network.
+/// Prefix of the network options that assign a label to all containers on the network.
 const LABEL: &str = "label.";
-/// Option with the network of weave that the containers of a podman network join.
+/// Name of the option that selects which weave network the containers of a podman network join.
 const NETWORK: &str = "network";
 
 /// Call from netavark.
@@ -52,8 +55,8 @@ struct NetavarkNetwork {
     subnets: Option<Vec<NetavarkSubnet>>,
 }
 
-/// Subnet of a network. Its gateway is ignored: podman chooses the first address, which the bridge
-/// need not have.
+/// Subnet of a podman network. Its gateway is ignored, because podman always chooses the subnet's
+/// first address, which weave's bridge may not have.
 #[derive(Deserialize)]
 struct NetavarkSubnet {
     subnet: String,
@@ -115,7 +118,7 @@ fn create(input: &[u8]) -> Result<String, CniError> {
 
     let options = complete_options(serde_json::from_slice(input).map_err(|e| decode_error(&e))?)?;
     network.insert("options".to_owned(), json!(options));
-    // Otherwise podman chooses the addresses, and the same ones on every host.
+    // Turn podman's address allocation off, or it would choose the same addresses on every host.
     network.insert("ipam_options".to_owned(), json!({"driver": "none"}));
     // Podman's name server does not serve networks of plugins; `setup` names WeaveDNS instead.
     network.insert("dns_enabled".to_owned(), false.into());
@@ -123,9 +126,9 @@ fn create(input: &[u8]) -> Result<String, CniError> {
     Ok(to_pretty_json(&network.into()))
 }
 
-/// Returns the options of a new network, which name its network of weave. By default that has the
-/// same name. A network with labels is only podman's way to label containers for network policy, so
-/// they stay on the default network.
+/// Returns the options of a new podman network, after filling in the weave network that it maps to.
+/// By default that has the same name. But a podman network with labels only exists to label its
+/// containers for network policy, so those stay on the default network.
 fn complete_options(network: NetavarkNetwork) -> Result<BTreeMap<String, String>, CniError> {
     let mut options = network.options.unwrap_or_default();
     let has_labels = options.keys().any(|key| key.starts_with(LABEL));
@@ -148,7 +151,8 @@ fn request(call: &PluginCall<'_>, command: CniCommand) -> Result<CniRequest, Cni
     let input: NetavarkInput = serde_json::from_slice(call.input).map_err(|e| decode_error(&e))?;
     let is_internal = input.network.internal == Some(true);
 
-    // Netavark passes the ports to all networks of a container. Internal ones ignore them.
+    // Weave can't publish ports. Netavark passes them to all of a container's networks, so tolerate them
+    // on an internal network, where they don't apply.
     if command == CniCommand::Add
         && !is_internal
         && input.port_mappings.is_some_and(|ports| !ports.is_empty())
@@ -256,6 +260,7 @@ mod tests {
         let Ok(NetavarkCall::Request(request)) = parse_command("setup", SETUP) else {
             unreachable!("no request")
         };
+
         assert_eq!(request.attachment.to_string(), "cni:example1:752947ff:eth0");
         assert_eq!(
             (request.command, request.netns.as_str()),
@@ -276,6 +281,7 @@ mod tests {
         };
         let info: Value = serde_json::from_str(&info).unwrap();
         assert_eq!(info, json!({"version": "3.0.0", "api_version": "1.0.0"}));
+
         assert!(matches!(
             parse_command("create", r#"{"name": "a"}"#),
             Ok(NetavarkCall::Answer(_))
@@ -301,10 +307,12 @@ mod tests {
             let created = create(given.to_string().as_bytes()).unwrap();
             let mut input: Value = serde_json::from_str(SETUP).unwrap();
             input["network"] = serde_json::from_str(&created).unwrap();
+
             let Ok(NetavarkCall::Request(request)) = parse_command("setup", &input.to_string())
             else {
                 unreachable!("no request")
             };
+
             let spec = request.config.network_spec().unwrap();
             assert_eq!(
                 spec.as_ref().map(|spec| spec.name.as_str()),

@@ -1,4 +1,6 @@
-//! Requests from a CNI runtime (control.md 5.2).
+//! Parses a call from a CNI runtime into a `CniRequest` (control.md 5.2). The command and the
+//! container come from environment variables, and the network configuration from standard input.
+//! Options that weave doesn't support are refused here.
 
 use std::net::IpAddr;
 
@@ -8,7 +10,7 @@ use super::error::{CniError, CniErrorCode};
 use super::interface_id::InterfaceId;
 use super::version::CniVersion;
 
-/// Annotation of a Kubernetes pod with its addresses.
+/// Annotation with which a Kubernetes pod requests specific addresses.
 pub(crate) const ANNOTATION: &str = "weave.works/ip";
 
 /// Operation that a runtime requests.
@@ -109,8 +111,8 @@ impl CniRequest {
         version: CniVersion,
     ) -> Result<Self, CniError> {
         let only_address = call.variable("WEAVE_PROGRAM").ends_with("weave-ipam");
-        // `weave-ipam` receives the options of the plugin that calls it, which weave need not
-        // support.
+        // Don't check the options for `weave-ipam`: they belong to the plugin that calls it, so weave doesn't
+        // have to support them.
         if !only_address {
             check_options(&config)?;
         }
@@ -203,12 +205,11 @@ fn incompatible_version_error(version: &str) -> CniError {
 }
 
 fn check_options(config: &Config) -> Result<(), CniError> {
-    let unsupported = |text| Err(CniErrorCode::Unsupported.error(text));
     if config.is_gateway == Some(true) {
-        return unsupported("Gateway functionality not supported");
+        return Err(CniErrorCode::Unsupported.error("Gateway functionality not supported"));
     }
     if config.ip_masq == Some(true) {
-        return unsupported("IP Masquerading functionality not supported");
+        return Err(CniErrorCode::Unsupported.error("IP Masquerading functionality not supported"));
     }
 
     let ipam = config.ipam.as_ref().and_then(|ipam| ipam.kind.as_deref());
@@ -230,8 +231,8 @@ fn argument<'a>(args: &'a str, name: &str) -> Option<&'a str> {
     pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
 }
 
-/// Returns the chosen addresses from the first place that has some: capability `ips`, `CNI_ARGS`,
-/// `args`.
+/// Returns the addresses that the user has chosen. The first of these sources that has any is used:
+/// the capability `ips`, the variable `CNI_ARGS`, and the configuration's `args`.
 fn chosen_addresses(config: &Config, args: &str) -> Result<Vec<ChosenAddress>, CniError> {
     let texts = config
         .runtime_config
@@ -300,6 +301,7 @@ mod tests {
             r#"{"name": "weave", "type": "weave-net", "ipam": null}"#,
         )
         .unwrap();
+
         assert_eq!(request.attachment.to_string(), "cni:weave:abc:eth0");
         assert_eq!(
             (request.version, request.netns.as_str()),
@@ -376,6 +378,7 @@ mod tests {
         let args = format!("{ADD} CNI_ARGS=IgnoreUnknown=1;IP=10.32.0.9;MAC=02:00:00:00:00:01");
         let capability = r#"{"runtimeConfig": {"ips": ["10.32.0.7/12", "fd00::7"], "mac": "02:00:00:00:00:02"}}"#;
         let annotation = r#"{"runtimeConfig": {"ips": [], "io.kubernetes.cri.pod-annotations": {"weave.works/ip": "10.32.0.8"}}}"#;
+
         assert_eq!(ips(&args, capability), ["10.32.0.7/12", "fd00::7"]);
         assert_eq!(ips(&args, "{}"), ["10.32.0.9"]);
         assert!(ips(ADD, annotation).is_empty());
@@ -392,6 +395,7 @@ mod tests {
             ips(ADD, r#"{"args": {"cni": {"ips": ["10.32.0.6"]}}}"#),
             ["10.32.0.6"]
         );
+
         let mac = |variables: &str, config: &str| parse(variables, config).unwrap().mac;
         assert_eq!(mac(&args, capability).as_deref(), Some("02:00:00:00:00:02"));
         assert_eq!(mac(&args, "{}").as_deref(), Some("02:00:00:00:00:01"));

@@ -1,4 +1,5 @@
-//! Result of a successful CNI ADD, in the form of each version of the specification.
+//! The result of a successful CNI ADD. `AddResult` formats it for each version of the specification.
+//! `ExpectedInterface` parses such a result when the runtime passes it back for CHECK.
 
 use std::net::IpAddr;
 
@@ -85,8 +86,8 @@ impl AddResult {
     }
 
     fn add_lists(&self, object: &mut Value, version: CniVersion) {
-        // Weave Net reported no interfaces, and some runtimes expect none in a result of version
-        // 0.3.0.
+        // Only report interfaces after version 0.3.0. Weave Net reported none, and some runtimes expect none
+        // in a result of that version.
         let interface = if version > CniVersion::V0_3_0 {
             self.interface.as_ref()
         } else {
@@ -174,7 +175,7 @@ pub struct ExpectedInterface {
 }
 
 impl ExpectedInterface {
-    /// Reads what concerns the interface `ifname` from a result of version 0.3.0 or later.
+    /// Extracts the details of the interface `ifname` from a result of version 0.3.0 or later.
     #[must_use]
     pub fn from_result(result: &Value, ifname: &str) -> Self {
         let interfaces = list(result, "interfaces");
@@ -211,6 +212,7 @@ mod tests {
             address: text.parse().unwrap(),
             gateway,
         };
+
         AddResult {
             interface: Some(ResultInterface {
                 host_end: "vethweplabc".to_owned(),
@@ -261,11 +263,13 @@ mod tests {
                 &json!({"version": "4", "address": "10.32.0.5/12", "gateway": "10.32.0.1"})
             )
         );
+
         let middle = json_of(CniVersion::V0_4_0);
         assert_eq!(
             middle["ips"][1],
             json!({"version": "6", "address": "fd00::5/64", "interface": 1})
         );
+
         let new = json_of(CniVersion::V1_1_0);
         assert_eq!(
             new["interfaces"],
@@ -286,6 +290,7 @@ mod tests {
         let expected = ExpectedInterface::from_result(&result, "eth0");
         assert_eq!(expected.addresses.len(), 2);
         assert_eq!(expected.mac.as_deref(), Some("02:00:00:00:00:01"));
+
         result["ips"][0]["interface"] = 0.into();
         assert_eq!(
             ExpectedInterface::from_result(&result, "eth0")

@@ -66,11 +66,14 @@ mod tests {
             "10.32.0.5/12".parse().unwrap(),
             gateway.parse().ok(),
         );
-        let text = |route: Route| match route.gw {
-            Some(gateway) => format!("{} via {gateway}", route.dst),
-            None => route.dst.to_string(),
-        };
-        routes.into_iter().map(text).collect()
+
+        routes
+            .into_iter()
+            .map(|route| match route.gw {
+                Some(gateway) => format!("{} via {gateway}", route.dst),
+                None => route.dst.to_string(),
+            })
+            .collect()
     }
 
     #[test]
@@ -89,6 +92,7 @@ mod tests {
     #[test]
     fn listed_routes_replace_the_default_one() {
         assert!(planned_routes(r#"{"routes": []}"#, "10.32.0.1").is_empty());
+
         let listed = r#"{"routes": [{"dst": "10.1.0.0/16"}, {"dst": "10.2.0.0/16", "gw": "10.32.0.9"}, {"dst": "fd00::/8"}]}"#;
         assert_eq!(
             planned_routes(listed, "10.32.0.1"),

@@ -1,5 +1,6 @@
-//! Tells an engine that is slow from one that is starting. Docker calls its plugins before its API
-//! answers, so a call that waits for the API would then never end.
+//! Distinguishes a Docker engine that is slow from one that is still starting. While it starts,
+//! Docker calls its plugins before its API answers, so a plugin that waited for the API would
+//! deadlock.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -22,8 +23,8 @@ pub(crate) fn is_serving() -> bool {
     IS_SERVING.load(Ordering::Relaxed)
 }
 
-/// Waits for requests to the API while Docker waits for the plugin: briefly if the engine may be
-/// starting, and otherwise for as long as they take.
+/// Awaits requests to Docker's API from within a plugin call, which Docker is waiting for. Gives up
+/// after a short time if the engine may be starting, and otherwise waits as long as necessary.
 pub(crate) async fn during_call<T>(
     requests: impl Future<Output = Result<T, DockerError>>,
 ) -> Result<T, DockerError> {

@@ -24,7 +24,7 @@ pub const DEFAULT_HOST: &str = "unix:///var/run/docker.sock";
 const OLDEST_VERSION: &str = "1.25";
 /// Maximum size of a response body, in bytes.
 pub(crate) const MAX_RESPONSE: usize = 64 << 20;
-/// Size up to which any number of responses are read at the same time, in bytes.
+/// Responses up to this size, in bytes, are read concurrently. Larger ones are read one at a time.
 const SMALL_RESPONSE: usize = 1 << 20;
 /// Time limit of each request.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -62,7 +62,7 @@ impl<E: Into<TransportError>> From<E> for DockerError {
     }
 }
 
-/// Waits for a request within the time limit. `weave status` shows that the limit was reached.
+/// Awaits a request with a time limit. If the limit is reached, `weave status` reports that.
 pub(crate) async fn in_time<T, E: From<TransportError>>(
     request: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
@@ -176,8 +176,8 @@ pub async fn copy_into(
 ) -> Result<(), DockerError> {
     const BLOCK: usize = 512;
 
-    // Header of a tar archive: name, mode, owner, group, size, time, checksum, type. Blanks stand
-    // for the checksum while it is computed.
+    // Build a tar header: name, mode, owner, group, size, time, checksum and type. The checksum is computed
+    // with its own field filled with spaces.
     let mode = 0o600;
     let zero = 0;
     let size = content.len();
@@ -281,8 +281,8 @@ pub(crate) async fn check_status(
 pub(crate) async fn parse<T: DeserializeOwned>(
     response: Response<Incoming>,
 ) -> Result<T, TransportError> {
-    // An image can make each description of its containers huge. Only one of those is in memory at
-    // a time.
+    // An image can make the descriptions of its containers huge. To bound memory use, read only one large
+    // response at a time.
     static LARGE_RESPONSE: Mutex<()> = Mutex::const_new(());
 
     let mut body = response.into_body();

@@ -1,4 +1,6 @@
-//! Translates a Docker container into the record of its interface (cli.md 4.8).
+//! Translates a `DockerContainer` into the descriptions that the rest of weave needs: the `Record` of
+//! its interface (cli.md 4.8), the labels and limits of its port, and its names and links for
+//! WeaveDNS.
 
 use weave_container_net::container::{self, Container};
 use weave_container_net::resolv_conf;
@@ -32,8 +34,8 @@ pub fn is_part_of_host(source: &str) -> bool {
         || trees.iter().any(|tree| path.starts_with(tree))
 }
 
-/// Returns the link by which `weave compose setup` says that the links to this name mean a service
-/// of the same project. To Docker it is one more alias.
+/// Returns the marker link that `weave compose setup` adds to a container. It tells weave that links
+/// to this name refer to a service of the same project. Docker just sees one more alias.
 #[must_use]
 pub fn service_link(service: &str) -> String {
     format!("{service}:{service}._service")
@@ -77,7 +79,7 @@ impl DockerContainer {
             && !self.inherited_labels().contains(COMPOSE_SERVICE)
     }
 
-    /// Gives the description of this container its labels and its published ports.
+    /// Copies this container's labels and published ports into `container`.
     pub(crate) fn label(
         &self,
         container: &mut weave_endpoints::EndpointContainer,
@@ -102,14 +104,14 @@ impl DockerContainer {
         Ok(container)
     }
 
-    /// Describes the container to WeaveDNS. `is_ours` tells the endpoints on networks of weave's
-    /// drivers.
+    /// Describes the container for WeaveDNS. `is_ours` returns whether an endpoint is on a network that
+    /// uses one of weave's drivers.
     pub(crate) fn as_client(
         &self,
         is_ours: impl Fn(&NetworkEndpoint) -> bool,
     ) -> containers::Container {
         let mut described = Record::default();
-        // A container with invalid labels is not attached, and has no project.
+        // Ignore an error: a container with invalid labels isn't attached, and simply has no project.
         let _ = self.label(&mut described.container);
 
         let resolver = self
@@ -225,17 +227,20 @@ mod tests {
             ..DockerContainer::default()
         };
         let text = |found: DockerContainer| found.open("web").unwrap_err().to_string();
+
         let elsewhere = text(found.clone());
         assert!(
             elsewhere.starts_with("container web is not on this host"),
             "{elsewhere}"
         );
+
         let ended = DockerContainer {
             running: false,
             pid: None,
             ..found.clone()
         };
         assert_eq!(text(ended), "container web not running");
+
         let died = DockerContainer {
             pid: Some(u32::MAX),
             ..found

@@ -62,7 +62,7 @@ impl From<NoEngine> for TransportError {
     }
 }
 
-impl From<NoEngine> for weave_linux::NetError {
+impl From<NoEngine> for weave_netlink::NetError {
     fn from(error: NoEngine) -> Self {
         Self::NoDocker {
             host: String::new(),

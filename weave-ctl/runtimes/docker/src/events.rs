@@ -32,16 +32,16 @@ const ACTIONS: [&str; 11] = [
 ];
 /// Drivers of Docker's own networks.
 const BUILT_IN: [&str; 3] = ["bridge", "host", "null"];
-/// Number of bytes of an event that are read. Events carry the container's labels, whose size its
-/// image chooses.
+/// Maximum number of bytes of an event that are kept. Events include the container's labels, which
+/// its image can make arbitrarily large.
 const MAX_EVENT: usize = 256 << 10;
 pub(crate) const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(20);
 
-/// News from the engine.
+/// An event from the Docker engine, or a change of the connection to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EngineEvent {
-    /// A connection has begun, and the containers with these IDs run.
+    /// A connection has been established. `running` lists the IDs of the running containers.
     Connected {
         running: Vec<ContainerId>,
         is_first: bool,
@@ -74,9 +74,9 @@ struct EventActor {
     attributes: BTreeMap<String, String>,
 }
 
-/// Follows the engine at `host` (`unix://…` or `tcp://…`) and never returns. `handle` may wait;
-/// events then queue in the socket. `retry_now` ends the pause before the next connection attempt,
-/// which grows from `first_pause`.
+/// Follows the engine at `host` (`unix://…` or `tcp://…`) forever, and calls `handle` for each event.
+/// While `handle` is busy, events queue in the socket. The pause between connection attempts grows
+/// from `first_pause`, and notifying `retry_now` cuts it short.
 pub async fn watch<F: Future<Output = ()>>(
     host: &EngineUrl,
     retry_now: &Notify,
@@ -121,21 +121,30 @@ struct EventStreamEnd {
     reason: String,
 }
 
+impl EventStreamEnd {
+    /// The attempt failed before the engine had listed its containers.
+    fn failed(reason: String) -> Self {
+        Self {
+            connected: false,
+            reason,
+        }
+    }
+
+    /// An established connection has ended.
+    fn lost(reason: String) -> Self {
+        Self {
+            connected: true,
+            reason,
+        }
+    }
+}
+
 /// Follows one connection until it ends.
 async fn follow_once<F: Future<Output = ()>>(
     host: &EngineUrl,
     first: bool,
     handle: &mut impl FnMut(EngineEvent) -> F,
 ) -> EventStreamEnd {
-    let failed = |reason| EventStreamEnd {
-        connected: false,
-        reason,
-    };
-    let lost = |reason| EventStreamEnd {
-        connected: true,
-        reason,
-    };
-
     let filters =
         serde_json::json!({"type": ["container", "network"], "event": ACTIONS}).to_string();
     let path = format!(
@@ -146,11 +155,11 @@ async fn follow_once<F: Future<Output = ()>>(
     // Subscribe before listing, so that changes during the listing arrive as events.
     let (mut body, _connection) = match follow(host, &path).await {
         Ok(followed) => followed,
-        Err(failure) => return failed(failure.to_string()),
+        Err(failure) => return EventStreamEnd::failed(failure.to_string()),
     };
     let ids = match lookup::list(host, lookup::ContainerSelection::Running).await {
         Ok(ids) => ids,
-        Err(error) => return failed(error.to_string()),
+        Err(error) => return EventStreamEnd::failed(error.to_string()),
     };
 
     tracing::info!(
@@ -167,8 +176,8 @@ async fn follow_once<F: Future<Output = ()>>(
     let mut line = Vec::new();
     loop {
         let data = match body.frame().await {
-            None => return lost("it has closed the connection".to_owned()),
-            Some(Err(error)) => return lost(error.to_string()),
+            None => return EventStreamEnd::lost("it has closed the connection".to_owned()),
+            Some(Err(error)) => return EventStreamEnd::lost(error.to_string()),
             Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
         };
         match read_events(&mut line, &data) {
@@ -177,13 +186,13 @@ async fn follow_once<F: Future<Output = ()>>(
                     handle(event).await;
                 }
             }
-            Err(error) => return lost(format!("invalid event: {error}")),
+            Err(error) => return EventStreamEnd::lost(format!("invalid event: {error}")),
         }
     }
 }
 
-/// Returns the events that `data` completes. Each is one line of JSON, and `line` keeps the
-/// beginning of the next.
+/// Parses the events that end within `data`. Each event is one line of JSON, and `line` buffers an
+/// incomplete line between calls.
 fn read_events(line: &mut Vec<u8>, data: &[u8]) -> Result<Vec<EngineEvent>, serde_json::Error> {
     let mut events = Vec::new();
 
@@ -199,8 +208,8 @@ fn read_events(line: &mut Vec<u8>, data: &[u8]) -> Result<Vec<EngineEvent>, serd
 }
 
 fn parse_event(mut line: Vec<u8>) -> Result<RawEvent, serde_json::Error> {
-    // The attributes of an event that was cut short are left out. They follow its type, action and
-    // ID.
+    // If the event was truncated, drop its attributes and close the JSON objects. The type, action and ID
+    // come before the attributes, so they survive.
     if line.len() == MAX_EVENT
         && let Some(attributes) = memmem::find(&line, br#","Attributes":"#)
     {
@@ -234,7 +243,7 @@ fn convert(event: RawEvent) -> Option<EngineEvent> {
         _ => return None,
     };
 
-    // The actor of a network's event is the network.
+    // In a network event the actor is the network, so take the container's ID from the attributes.
     let id = if event.r#type == "network" {
         attributes.remove("container")?
     } else {
@@ -265,7 +274,7 @@ mod tests {
     }
 
     fn event_text(action: &str, id: &str) -> String {
-        // As Docker 20.10 writes it.
+        // This is the format that Docker 20.10 writes.
         format!(
             r#"{{"status":"{action}","id":"{id}","from":"box","Type":"container","Action":"{action}","Actor":{{"ID":"{id}","Attributes":{{"exitCode":"137","image":"box","name":"web"}}}},"scope":"local","time":1700000000,"timeNano":1700000000000000000}}"#
         ) + "\n"
@@ -282,6 +291,7 @@ mod tests {
             changed("a", ContainerChange::Died),
             changed("b", ContainerChange::Removed),
         ];
+
         for size in [1, 7, 100, text.len()] {
             let (mut buffer, mut got) = (Vec::new(), Vec::new());
             for piece in text.as_bytes().chunks(size) {
@@ -290,6 +300,7 @@ mod tests {
             assert_eq!(got, expected, "in pieces of {size}");
             assert!(buffer.len() <= 1, "left: {}", buffer.len());
         }
+
         for bad in ["<html>", r#"{"Action":1}"#, r#"{"message":"no"}"#] {
             assert!(
                 read_events(&mut Vec::new(), format!("{bad}\n").as_bytes()).is_err(),
@@ -311,6 +322,7 @@ mod tests {
             })
             .await;
         });
+
         // Docker starts late, and closes each connection after one event.
         tokio::task::yield_now().await;
         let router = Router::new()
@@ -322,6 +334,7 @@ mod tests {
             );
         let listener = tokio::net::UnixListener::bind(&socket).unwrap();
         let serving = tokio::spawn(async move { axum::serve(listener, router).await });
+
         for first in [true, false] {
             let ids = vec![ContainerId::new("a")];
             assert_eq!(
@@ -337,6 +350,7 @@ mod tests {
             );
             assert_eq!(receiver.recv().await, Some(EngineEvent::Disconnected));
         }
+
         watching.abort();
         serving.abort();
     }

@@ -1,7 +1,8 @@
-//! Tells what a container has from its image, whose author need not be trusted, from what the
-//! operator has given it.
+//! Distinguishes the labels and variables that a container inherits from its image from those that
+//! the operator has set. The image's author may be untrusted, so inherited values must not grant the
+//! container anything.
 //!
-//! Docker merges both, so only a value that differs from the image's is certainly the operator's.
+//! Docker merges the two, so only a value that differs from the image's is certainly the operator's.
 
 use std::collections::BTreeSet;
 
@@ -13,11 +14,12 @@ use weave_types::sources::{self, InvalidSources, Sources};
 use crate::DockerContainer;
 use crate::proxy::rules::VARIABLE;
 
-/// Label by which the operator makes all labels of the image count, with the value `true`.
+/// Label with which the operator declares that the image's labels are trusted, if set to `true`.
 const TRUST: &str = "weave.trust-image";
 const COMPOSE_PREFIX: &str = "com.docker.compose.";
-/// Labels that Compose gives to containers, but not to images. An image may have them, too, but
-/// cannot have its own ID, which is the value of `image`, and part of `config-hash` in Compose 1.
+/// Labels that show that Compose started the container, unless they come from the image. An image can
+/// forge some of them but not all, as it can't contain its own ID. That ID is the value of `image`,
+/// and part of `config-hash` in Compose 1.
 const STARTED_BY_COMPOSE: [&str; 4] = ["image", "config-hash", "container-number", "oneoff"];
 /// Labels that Compose gives to each container, and to the images that it builds.
 const SET_BY_COMPOSE: [&str; 3] = ["project", "service", "version"];
@@ -31,7 +33,7 @@ pub(crate) struct ImageResponse<C> {
     pub(crate) config: Option<C>,
 }
 
-/// An [`ImageConfig`], with its labels read like those of a container.
+/// An `ImageConfig` whose labels are deserialized with the same size limits as a container's.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct BoundedImageConfig {
@@ -56,7 +58,8 @@ pub(crate) fn without_other_variables(mut image: ImageConfig) -> ImageConfig {
 }
 
 impl DockerContainer {
-    /// True if the container has anything for which its image must be inspected.
+    /// Returns whether the container has any labels or `WEAVE_CIDR`, which might come from its image. Only
+    /// then does the image need to be inspected.
     pub(crate) fn may_inherit(&self) -> bool {
         !self.labels.is_empty() || self.address_variable().is_some()
     }
@@ -104,8 +107,8 @@ impl DockerContainer {
             .collect()
     }
 
-    /// Returns the source addresses of the label `weave.allow-source`. That of an image never
-    /// counts, not even if the operator trusts its other labels.
+    /// Returns the source addresses that the label `weave.allow-source` permits. The label is ignored if
+    /// it comes from the image, even if the operator trusts the image's other labels.
     ///
     /// # Errors
     /// If the label is invalid.
@@ -124,8 +127,8 @@ impl DockerContainer {
         self.labels.contains_key(RATE)
     }
 
-    /// Returns the bandwidth limits of the labels `weave.rate` and `weave.burst`; `None` without a
-    /// rate. Labels of the image count only as far as they restrict the container.
+    /// Returns the bandwidth limits from the labels `weave.rate` and `weave.burst`, or `None` if there is
+    /// no rate. Labels that come from the image can only tighten the limits, never loosen them.
     ///
     /// # Errors
     /// If a label is invalid.
@@ -159,22 +162,22 @@ mod tests {
     /// Returns a container that was created with the labels `given` from an image with the labels
     /// `of_image`.
     fn container(of_image: &str, given: &str) -> DockerContainer {
-        let labels = |text: &str| -> BTreeMap<String, String> {
-            let pairs = text
-                .split_whitespace()
-                .map(|pair| pair.split_once('=').unwrap());
-            pairs
-                .map(|(key, value)| (key.replace("c.", COMPOSE_PREFIX), value.to_owned()))
-                .collect()
-        };
         DockerContainer {
-            labels: labels(&format!("{of_image} {given}")),
+            labels: parse_labels(&format!("{of_image} {given}")),
             image: Some(ImageConfig {
-                labels: Some(labels(of_image)),
+                labels: Some(parse_labels(of_image)),
                 env: None,
             }),
             ..DockerContainer::default()
         }
+    }
+
+    /// Parses space-separated `KEY=VALUE` pairs, in which `c.` abbreviates Compose's prefix.
+    fn parse_labels(text: &str) -> BTreeMap<String, String> {
+        text.split_whitespace()
+            .map(|pair| pair.split_once('=').unwrap())
+            .map(|(key, value)| (key.replace("c.", COMPOSE_PREFIX), value.to_owned()))
+            .collect()
     }
 
     #[test]
@@ -195,13 +198,17 @@ mod tests {
             ("a=1", "weave.trust-image=true", ""),
             ("a=1 weave.trust-image=true", "", "a weave.trust-image"),
         ] {
-            let found = Vec::from_iter(container(of_image, given).inherited_labels());
+            let found: Vec<_> = container(of_image, given)
+                .inherited_labels()
+                .into_iter()
+                .collect();
             assert_eq!(
                 found.join(" ").replace(COMPOSE_PREFIX, "c."),
                 inherited,
                 "{of_image}; {given}"
             );
         }
+
         let unknown_image = DockerContainer {
             image: None,
             ..container("", "a=1 weave.trust-image=true")
@@ -231,6 +238,7 @@ mod tests {
     #[test]
     fn an_image_lifts_no_bandwidth_limit() {
         let limits = |burst| Some(BandwidthLimits::parse("8mbit", burst).unwrap());
+
         for (of_image, given, expected) in [
             ("weave.burst=1gb", "weave.rate=8mbit", limits(None)),
             ("weave.burst=invalid", "weave.rate=8mbit", limits(None)),
@@ -241,7 +249,7 @@ mod tests {
                 limits(Some("1gb")),
             ),
             ("weave.rate=none", "weave.rate=8mbit", limits(None)),
-            // `None` keeps the limit of an attached container.
+            // The image can't remove a limit: `None` leaves an attached container's limit unchanged.
             ("weave.rate=none", "", None),
         ] {
             assert_eq!(

@@ -1,7 +1,8 @@
-//! Container as the Docker engine describes it (`GET /containers/ID/json`).
+//! `DockerContainer` is weave's view of a container, parsed from the Docker engine's response to
+//! `GET /containers/ID/json`. The private types below mirror the parts of that JSON that weave uses.
 //!
-//! Every field but the ID may be missing or null, so that newer and older engines and lookalikes
-//! (Podman) can be read.
+//! Every field but the ID may be missing or null, so that older and newer engines, and compatible
+//! ones such as Podman, can all be read.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -42,7 +43,7 @@ pub struct DockerContainer {
     pub running: bool,
     /// True if the container is paused, or has a health check that it has not passed.
     pub(crate) is_unready: bool,
-    /// Number of the signal with which `docker stop` begins.
+    /// Number of the signal that `docker stop` sends first.
     pub(crate) stop_signal: i32,
     /// Value of `--stop-timeout`, in seconds; 0 if there is none.
     pub(crate) stop_timeout: u64,
@@ -71,7 +72,7 @@ pub struct DockerContainer {
     pub(crate) privileges: ContainerPrivileges,
     /// Environment variables, as `NAME=VALUE`.
     pub env: Vec<String>,
-    /// Program and first arguments; the command follows them.
+    /// The entrypoint's program and arguments. Docker appends the container's command to them.
     pub(crate) entrypoint: Vec<String>,
     /// True if the directory of the wait program is mounted, other than by a `VOLUME` of the image.
     pub(crate) has_wait_mount: bool,
@@ -105,7 +106,8 @@ pub(crate) struct NetworkEndpoint {
     /// Value of `gw-priority` (since API 1.48).
     pub(crate) gw_priority: Option<i64>,
     pub(crate) mac_address: Option<String>,
-    /// MAC address that the user has chosen. Only the engine's files have it, since Docker 25.
+    /// MAC address that the user has chosen. It appears only in the engine's files, since Docker 25, and
+    /// not in the API.
     pub(crate) desired_mac_address: Option<String>,
     /// Name of the network.
     #[serde(skip)]
@@ -127,8 +129,8 @@ fn address_if_valid<'de, T: FromStr, D: Deserializer<'de>>(
 }
 
 impl NetworkEndpoint {
-    /// Returns whether this is an endpoint of the network with this ID and name. Before a
-    /// container's first start, Docker has only what the user has called the network.
+    /// Returns whether this is an endpoint of the network with this ID and name. Before a container's
+    /// first start, Docker only records what the user typed, which may be the name or a prefix of the ID.
     pub(crate) fn is_on(&self, id: &DockerNetworkId, name: &str) -> bool {
         self.network_id.as_ref() == Some(id)
             || self.network == name
@@ -199,7 +201,7 @@ impl DockerContainer {
     /// Returns the addresses that `WEAVE_CIDR` asks for.
     ///
     /// # Errors
-    /// The reason why the container is not to be attached.
+    /// The reason why the container should not be attached.
     pub(crate) fn requested_addresses(
         &self,
         default_ipalloc: bool,
@@ -208,7 +210,7 @@ impl DockerContainer {
     }
 }
 
-/// JSON of the engine. Old engines list volumes, newer ones mounts.
+/// The engine's JSON description of a container. Old engines list `volumes`, and newer ones `mounts`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct InspectResponse {
@@ -311,7 +313,7 @@ struct PortMap(BTreeMap<String, Option<Vec<PortBinding>>>);
 struct PortBinding {
     /// Empty for all addresses of both families.
     host_ip: String,
-    /// Not a number as long as Docker has yet to choose one.
+    /// Port number on the host. It doesn't parse as a number until Docker has chosen one.
     host_port: String,
 }
 
@@ -376,11 +378,48 @@ fn absolute_path(text: String) -> Option<PathBuf> {
     Some(PathBuf::from(text)).filter(|path| path.is_absolute())
 }
 
-impl From<InspectResponse> for DockerContainer {
-    fn from(wire: InspectResponse) -> Self {
-        let mounted = wire.mounts.iter().flatten().any(|mount| {
+impl InspectResponse {
+    /// Returns whether the directory of the wait program is mounted. A writable volume doesn't count,
+    /// because an image can declare one itself.
+    fn has_wait_mount(&self) -> bool {
+        let is_mounted = self.mounts.iter().flatten().any(|mount| {
             mount.destination == WAIT_MOUNT && !(mount.r#type == "volume" && mount.is_writable)
         });
+        is_mounted
+            || self
+                .volumes
+                .as_ref()
+                .is_some_and(|volumes| volumes.contains_key(WAIT_MOUNT))
+    }
+
+    /// Takes the container's port bindings. If it isn't running yet, these are the requested bindings,
+    /// because its policy rules must be ready before Docker binds the ports.
+    fn take_ports(&mut self) -> PortMap {
+        if self.state.running && !self.state.restarting {
+            return self.network_settings.ports.take().unwrap_or_default();
+        }
+
+        let mut ports = self.host_config.port_bindings.take().unwrap_or_default();
+        if self.host_config.publish_all_ports {
+            for target in self
+                .config
+                .exposed_ports
+                .take()
+                .unwrap_or_default()
+                .into_keys()
+            {
+                let chosen_by_docker = Some(vec![PortBinding::default()]);
+                ports.0.entry(target).or_insert(chosen_by_docker);
+            }
+        }
+        ports
+    }
+}
+
+impl From<InspectResponse> for DockerContainer {
+    fn from(mut wire: InspectResponse) -> Self {
+        let has_wait_mount = wire.has_wait_mount();
+        let ports = wire.take_ports();
 
         let networks = wire.network_settings.networks.into_iter().flatten();
         let endpoints: Vec<NetworkEndpoint> = networks
@@ -398,20 +437,6 @@ impl From<InspectResponse> for DockerContainer {
         let has_chosen_mac = desired_macs
             .chain([&wire.config.mac_address])
             .any(|mac| mac.as_ref().is_some_and(|mac| !mac.is_empty()));
-
-        // The rules of a starting container must be ready before its ports are bound.
-        let ports = if wire.state.running && !wire.state.restarting {
-            wire.network_settings.ports.unwrap_or_default()
-        } else {
-            let mut ports = wire.host_config.port_bindings.unwrap_or_default();
-            if wire.host_config.publish_all_ports {
-                for target in wire.config.exposed_ports.unwrap_or_default().into_keys() {
-                    let chosen_by_docker = Some(vec![PortBinding::default()]);
-                    ports.0.entry(target).or_insert(chosen_by_docker);
-                }
-            }
-            ports
-        };
 
         let health = wire.state.health.unwrap_or_default().status;
         let stop_signal = wire.config.stop_signal.as_ref().and_then(signal_number);
@@ -450,7 +475,7 @@ impl From<InspectResponse> for DockerContainer {
                 Some(StringOrList::One(program_path)) => vec![program_path],
                 None => Vec::new(),
             },
-            has_wait_mount: mounted || wire.volumes.is_some_and(|v| v.contains_key(WAIT_MOUNT)),
+            has_wait_mount,
             endpoints,
             has_chosen_mac,
         }
@@ -473,10 +498,9 @@ mod tests {
             ("", "weave.local", None),
             ("", "", None),
         ] {
-            let text = |t: &str| Some(t.to_owned()).filter(|t| !t.is_empty());
             let container = DockerContainer {
-                hostname: text(hostname),
-                domain: text(domain),
+                hostname: non_empty(hostname.to_owned()),
+                domain: non_empty(domain.to_owned()),
                 ..DockerContainer::default()
             };
             assert_eq!(container.fqdn().as_deref(), fqdn, "{hostname:?} {domain:?}");
@@ -488,17 +512,20 @@ mod tests {
         let text = r#"{"Id":"a","Config":{"Hostname":"h","Entrypoint":["/w/w","x"],"Env":["WEAVE_CIDR=none"]},
             "HostConfig":{"NetworkMode":"default"},"Mounts":[{"Type":"bind","Destination":"/w"}],"Other":[1]}"#;
         let container: DockerContainer = serde_json::from_str(text).unwrap();
+
         assert!(container.uses_wait_program() && container.has_wait_mount);
         assert_eq!(container.hostname.as_deref(), Some("h"));
         assert_eq!(
             container.requested_addresses(true).unwrap_err(),
             NotAttached::Disabled
         );
+
         let old = r#"{"Id":"a","Config":{"Entrypoint":null,"Env":null},"HostConfig":{},"Volumes":{"/w":"/x"}}"#;
         let old: DockerContainer = serde_json::from_str(old).unwrap();
         assert!(
             !old.uses_wait_program() && old.has_wait_mount && old.requested_addresses(true).is_ok()
         );
+
         let none: DockerContainer =
             serde_json::from_str(r#"{"Id":"a","Volumes":null,"Mounts":[]}"#).unwrap();
         assert!(!none.has_wait_mount && none.requested_addresses(false).is_err());
@@ -511,6 +538,7 @@ mod tests {
                 r#"{{"Id":"a","Config":{{"ExposedPorts":{{"80/tcp":{{}}}}}},"HostConfig":{{"PublishAllPorts":{publishes_all}}}}}"#
             );
             let container: DockerContainer = serde_json::from_str(&text).unwrap();
+
             let is_pending = |port: &PublishedPort| port.is_pending() && port.target.number == 80;
             assert_eq!(container.published.iter().any(is_pending), publishes_all);
         }

@@ -9,19 +9,19 @@ use serde::de::{MapAccess, Visitor};
 use weave_policy::sandbox;
 use weave_policy::workload::{MAX_LABELS, check_key};
 
-/// Number of bytes of a value that are kept. It exceeds the limit of `weave.egress`, so that no
-/// list becomes valid by being cut.
+/// Number of bytes to which label values are truncated. It exceeds the maximum length of
+/// `weave.egress`, so that truncation can't turn an overlong list into a valid one.
 const MAX_VALUE: usize = 9 << 10;
-/// Maximum length of a key that policies cannot select, in bytes, and the number of such labels
-/// that are kept.
+/// Maximum length of the key of a label that policies can't select on, in bytes.
 const MAX_OTHER_KEY: usize = 256;
+/// Maximum number of such labels that are kept.
 const MAX_OTHER_LABELS: usize = 64;
 
 /// Labels by their keys; `None` for JSON's null.
 type Labels = Option<BTreeMap<String, String>>;
 
-/// Deserializes at most one label more than a container may have, so that the excess is still
-/// noticed and closes the container.
+/// Deserializes labels, keeping at most one more than a container may have. That extra label lets
+/// network policy notice the excess, and deny the container's traffic.
 pub(crate) fn bounded<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Labels, D::Error> {
     deserializer.deserialize_any(BoundedLabels)
 }

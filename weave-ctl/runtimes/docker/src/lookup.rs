@@ -141,7 +141,7 @@ pub(crate) async fn disable_restarts(host: &EngineUrl, id: &ContainerId) -> Resu
     let path = format!("/containers/{id}/update");
     let update = serde_json::json!({"RestartPolicy": {"Name": "no"}});
 
-    // Docker refuses the update while it has yet to notice that the container's process has ended.
+    // Retry, because Docker refuses the update until it has noticed that the container's process has exited.
     for _ in 1..ATTEMPTS {
         match client::send(host, Method::POST, &path, Some(&update)).await {
             Err(DockerError::Refused(_)) => tokio::time::sleep(INTERVAL).await,
@@ -162,7 +162,7 @@ pub(crate) async fn inspect(
     with_image(Some(host), inspect_alone(host, name_or_id).await?).await
 }
 
-/// Adds the settings of its image to a container, if they matter.
+/// Adds the settings of a container's image, if the container may have inherited anything from it.
 pub(crate) async fn with_image(
     host: Option<&EngineUrl>,
     mut container: DockerContainer,
@@ -273,8 +273,8 @@ pub(crate) async fn list_by_state(host: &EngineUrl) -> Result<ContainerList, Doc
     Ok(list)
 }
 
-/// Returns ID, name and labels of the containers that do not run. The engine lists even those that
-/// it has locked.
+/// Returns the ID, name and labels of the containers that aren't running. Unlike an inspection, this also
+/// works for containers that the engine has locked because it is starting them.
 pub(crate) async fn list_stopped(host: &EngineUrl) -> Result<Vec<DockerContainer>, DockerError> {
     list_stopped_on(host, |_| true).await
 }
@@ -294,7 +294,7 @@ pub(crate) async fn list_stopped_on(
 
 /// Describes a container by the few fields that the engine's list has.
 fn describe_summary(summary: ContainerSummary) -> DockerContainer {
-    // The names of links have a second slash.
+    // The list also contains link names such as `/web/db`. The container's own name has no second slash.
     let names = summary.names.unwrap_or_default();
     let name = names
         .iter()
@@ -343,12 +343,14 @@ mod tests {
             };
             Json(answer).into_response()
         };
+
         let ping = ([("Api-Version", "1.41")], "OK");
         let list = Json(json!([{"Id": "a".repeat(64)}, {"Id": "b".repeat(64)}]));
         let router = Router::new()
             .route("/_ping", get(ping))
             .route("/v1.41/containers/{name}/json", get(inspect))
             .route("/v1.41/containers/json", get(list));
+
         let socket = directory.join("docker.sock");
         let listener = tokio::net::UnixListener::bind(&socket).unwrap();
         tokio::spawn(async move { axum::serve(listener, router).await });
@@ -359,6 +361,7 @@ mod tests {
     async fn containers_are_inspected_at_an_older_engine() {
         let directory = tempfile::tempdir().unwrap();
         let host = EngineUrl::new(&engine(directory.path())).unwrap();
+
         let web = resolve_at(&host, "web").await.unwrap();
         assert_eq!(web.id.as_str().len(), 64);
         assert_eq!((web.running, web.pid), (true, Some(4711)));
@@ -382,9 +385,11 @@ mod tests {
             (web.extra_hosts, web.dns),
             (vec!["db:10.0.0.1".to_owned()], vec![])
         );
+
         let done = resolve_at(&host, "done").await.unwrap();
         assert_eq!((done.running, done.pid, &done.domain), (false, None, &None));
         assert!(!done.uses_wait_program() && done.entrypoint == ["sh"]);
+
         assert_eq!(
             list(&host, ContainerSelection::Running)
                 .await
@@ -392,6 +397,7 @@ mod tests {
                 .len(),
             2
         );
+
         for (name, gone) in [
             ("web", false),
             ("again", true),
@@ -404,6 +410,7 @@ mod tests {
                 assert_eq!(container_state(&host, name).await, ContainerState::Stopped);
             }
         }
+
         for (name, text) in [
             (
                 "nope",

@@ -78,7 +78,7 @@ impl ProxyOptions {
     /// Returns the rules for host names of containers.
     ///
     /// # Errors
-    /// Fails if the expression does not compile; the command line has checked that.
+    /// Fails if the regular expression is invalid, which the command line has already ruled out.
     pub(crate) fn hostname_rules(&self) -> Result<HostnameRules, regex::Error> {
         Ok(HostnameRules {
             label: self.hostname_label.clone(),

@@ -1,8 +1,8 @@
-//! The part of a Compose project's placement that the daemon reads. `weave compose setup` writes
-//! it.
+//! Reads a Compose project's *placement*: which of its services may run on this host. `weave compose
+//! setup` writes it.
 //!
-//! Each project has a directory beside the daemon's data directory. Compose reads a file there too,
-//! as whichever user runs it.
+//! Each project has a directory next to the daemon's data directory, rather than inside it, because
+//! Compose also reads a file there and may run as any user.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ pub const SERVICE_LABEL: &str = "com.docker.compose.service";
 /// it.
 pub const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 
-/// [`root`] as Compose computes it when it reads a file.
+/// The path that `root` returns, as an expression that Compose expands in its own files.
 pub const ROOT_EXPRESSION: &str = "${WEAVE_DATA_DIR-/var/lib/weave}-compose";
 /// Name of the file with a [`SavedPlacement`], in its project's directory.
 pub const FILE_NAME: &str = "placement.json";
@@ -54,8 +54,8 @@ pub fn directory_of(project: &str) -> Option<PathBuf> {
 }
 
 impl SavedPlacement {
-    /// Returns `None` unless the project was set up on this host. An unreadable file allows no
-    /// service.
+    /// Reads a project's placement, or returns `None` if the project wasn't set up on this host. If the file
+    /// is unreadable, returns a placement that allows no service.
     #[must_use]
     pub fn read(project: &str) -> Option<Self> {
         let path = directory_of(project)?.join(FILE_NAME);
@@ -74,7 +74,8 @@ impl DockerContainer {
     /// later. Compose starts such a service if it isn't given the host's file, or that file is out
     /// of date.
     pub(crate) fn unplaced_service(&self) -> Option<&String> {
-        // An image that Compose has built has the other two labels.
+        // Require this label as proof that Compose started the container. The project and service labels could
+        // be inherited from an image that Compose has built.
         self.labels.get(ONE_OFF_LABEL)?;
 
         let placement = SavedPlacement::of(self)?;

@@ -5,8 +5,8 @@ use weave_containers::SandboxObstacle;
 
 use crate::DockerContainer;
 
-/// OCI runtimes whose containers use the host kernel's network stack, besides runc and its
-/// wrappers. podman calls its own `oci`.
+/// OCI runtimes, besides runc and its wrappers, whose containers use the host kernel's network stack.
+/// `oci` is podman's name for its default runtime.
 const NATIVE_RUNTIMES: [&str; 5] = ["", "crun", "youki", "nvidia", "oci"];
 
 /// Fields of `HostConfig` that say what a container's processes may do.
@@ -22,7 +22,7 @@ pub(crate) struct ContainerPrivileges {
 
 impl ContainerPrivileges {
     /// Returns whether the container has a capability, by the rules of Docker's
-    /// `TweakCapabilities`. `is_default` says whether it has that without any option.
+    /// `TweakCapabilities`. `is_default` is true for a capability that Docker grants by default.
     fn has(&self, capability: &str, is_default: bool) -> bool {
         let is_dropped = lists(&self.cap_drop, capability);
 
@@ -82,7 +82,8 @@ impl DockerContainer {
             return None;
         }
 
-        // `--net` may also name the network `host` by its ID.
+        // Check the endpoints as well as the network mode, because `--net` can also select the network
+        // `host` by its ID.
         let is_on_host = self
             .endpoints
             .iter()

@@ -1,5 +1,8 @@
 //! TLS 1.2 and 1.3 for the Docker API proxy's TCP listeners (control.md 4.8) and for connections to
 //! the Docker engine.
+//!
+//! `acceptor` builds the server side from `TlsOptions`. `connect` builds the client side from the
+//! same environment variables and certificate files as Docker's own client.
 
 use std::fs;
 use std::io;
@@ -29,7 +32,7 @@ fn provider() -> CryptoProvider {
 /// Supported TLS versions.
 const VERSIONS: [&SupportedProtocolVersion; 2] = [&version::TLS13, &version::TLS12];
 const PROTOCOL: &[u8] = b"http/1.1";
-/// Name of the file with the certificates of the authority, as Docker's programs name it.
+/// Name of the file with the CA certificates. This and the next two names follow Docker's convention.
 pub const CA: &str = "ca.pem";
 /// Name of the file with this side's certificate.
 pub const CERT: &str = "cert.pem";
@@ -39,9 +42,9 @@ pub const KEY: &str = "key.pem";
 /// Certificate files of the proxy's listeners.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsOptions {
-    /// True if clients must present a certificate of the authority.
+    /// True if clients must present a certificate that the CA has signed.
     pub verify: bool,
-    /// File with the certificates of the authority.
+    /// File with the CA certificates.
     pub ca: PathBuf,
     /// File with the proxy's certificate chain.
     pub cert: PathBuf,
@@ -71,8 +74,8 @@ pub fn acceptor(options: &TlsOptions) -> Result<TlsAcceptor, TlsError> {
         builder.with_no_client_auth()
     };
 
-    let (chain, key) = load_key_pair(&options.cert, &options.key)?;
-    let certified = CertifiedKey::from_der(chain, key, &provider)
+    let KeyPair { chain, secret } = load_key_pair(&options.cert, &options.key)?;
+    let certified = CertifiedKey::from_der(chain, secret, &provider)
         .map_err(|e| key_mismatch(&options.key, &e))?;
 
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
@@ -103,7 +106,11 @@ fn ca_error(path: &Path, error: &dyn std::fmt::Display) -> TlsError {
     ))
 }
 
-type KeyPair = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+/// Certificate chain with its private key.
+struct KeyPair {
+    chain: Vec<CertificateDer<'static>>,
+    secret: PrivateKeyDer<'static>,
+}
 
 /// Reads a certificate chain and its private key.
 fn load_key_pair(cert: &Path, key: &Path) -> Result<KeyPair, TlsError> {
@@ -117,10 +124,10 @@ fn load_key_pair(cert: &Path, key: &Path) -> Result<KeyPair, TlsError> {
     }
 
     let secret = PrivateKeyDer::from_pem_slice(&secret).map_err(|e| file_error(key, &e))?;
-    Ok((chain, secret))
+    Ok(KeyPair { chain, secret })
 }
 
-/// Error for a private key of an unknown kind or of another certificate.
+/// Returns the error for a private key that has an unknown type or doesn't match the certificate.
 fn key_mismatch(key: &Path, error: &dyn std::fmt::Display) -> TlsError {
     let why = format!("this key does not fit the certificate: {error}");
     file_error(key, &why)
@@ -162,8 +169,8 @@ pub fn check_client(address: &str) -> Result<(), String> {
     created.transpose().map(drop).map_err(|error| error.0)
 }
 
-/// Starts TLS with the engine at `address`, whose certificate must be issued by the authority in
-/// the directory.
+/// Starts TLS with the engine at `address`, whose certificate must be signed by the CA in
+/// `directory`.
 pub(super) async fn connect(
     directory: &Path,
     address: &str,
@@ -189,10 +196,11 @@ fn connector(
 
     let cert = directory.join(CERT);
     let key = directory.join(KEY);
-    // Without a client certificate the engine may still accept the connection, as with Docker's own
-    // client.
+    // As with Docker's own client, the client certificate is optional. The engine decides whether to
+    // accept a connection without one.
     let mut config = if cert.exists() || key.exists() {
-        let (chain, secret) = load_key_pair(&cert, &key).map_err(|e| client_error(&e.0))?;
+        let KeyPair { chain, secret } =
+            load_key_pair(&cert, &key).map_err(|e| client_error(&e.0))?;
         let config = builder.with_client_auth_cert(chain, secret);
         config.map_err(|e| client_error(&key_mismatch(&key, &e).0))?
     } else {
@@ -227,11 +235,13 @@ mod tests {
                 .map(|e| e.to_string())
                 .unwrap_or_default()
         };
+
         assert!(
             error(false).contains("cert.pem: No such file"),
             "{}",
             error(false)
         );
+
         let text = error(true);
         assert!(
             text.starts_with(
@@ -239,14 +249,17 @@ mod tests {
             ),
             "{text}"
         );
+
         fs::write(dir.path().join(CA), "nothing").unwrap();
         assert!(error(true).ends_with("no certificate in it"));
+
         fs::write(dir.path().join(CERT), "nothing").unwrap();
         assert!(
             error(false).contains("key.pem: No such file"),
             "{}",
             error(false)
         );
+
         fs::write(dir.path().join(KEY), "nothing").unwrap();
         assert!(error(false).contains("cert.pem"));
     }
@@ -254,14 +267,10 @@ mod tests {
     #[test]
     fn client_needs_the_authority_but_no_certificate() {
         let dir = tempfile::tempdir().unwrap();
-        let error = || {
-            let created = connector(dir.path(), "127.0.0.1:2376").map(drop);
-            created.map_err(|e| e.0).err().unwrap_or_default()
-        };
-        assert!(
-            error().contains("Couldn't read CA certificate"),
-            "{}",
-            error()
-        );
+
+        let created = connector(dir.path(), "127.0.0.1:2376").map(drop);
+        let error = created.map_err(|e| e.0).err().unwrap_or_default();
+
+        assert!(error.contains("Couldn't read CA certificate"), "{error}");
     }
 }

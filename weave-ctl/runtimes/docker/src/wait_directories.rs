@@ -1,8 +1,9 @@
 //! Host directories with the wait helper, which the Docker API proxy mounts into containers at `/w`
 //! (control.md 4.4). The helper delays a container's command until the container is attached.
 //!
-//! The directories are in the data directory, not below /run: containers refer to them for life,
-//! Docker starts containers before weave when the host boots, and /run may be mounted `noexec`.
+//! The directories are in the data directory and not below /run, for three reasons. A container mounts
+//! them for its whole life, Docker starts containers before weave when the host boots, and /run may
+//! be mounted `noexec`.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -16,17 +17,18 @@ const PROGRAM: &str = "w";
 /// File beside the wait helper that limits what the helper waits for. Without the file, the helper
 /// waits for the interface and the multicast route.
 const MODE_FILE: &str = "way";
-/// Content of the file: wait for the interface only.
+/// Content of the mode file that makes the helper wait for the interface only.
 const NO_MULTICAST: &str = "nomcast";
 
 /// Host directories to be mounted read-only at `/w`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WaitDirectories {
-    /// Waits for the interface, and for the multicast route if containers currently get one.
+    /// Directory whose helper waits for the interface, and for the multicast route if containers
+    /// currently get one.
     pub(crate) wait: PathBuf,
-    /// Waits for the interface only.
+    /// Directory whose helper waits for the interface only.
     pub(crate) wait_nomcast: PathBuf,
-    /// Waits for nothing.
+    /// Directory whose helper doesn't wait at all.
     pub(crate) noop: PathBuf,
 }
 
@@ -48,8 +50,8 @@ impl WaitDirectories {
     /// get a multicast route; it applies to existing containers as well.
     ///
     /// # Errors
-    /// Fails if the program lacks the wait helper, or a file cannot be written; the text names the
-    /// file.
+    /// Fails if this build doesn't include the wait helper, or a file cannot be written. The error names
+    /// the file.
     pub fn prepare(data_dir: &Path, multicast: bool) -> io::Result<Self> {
         let helper = weave_embedded::WAIT_HELPER
             .bytes()
@@ -70,7 +72,7 @@ impl WaitDirectories {
                 .recursive(true)
                 .mode(0o755)
                 .create(directory);
-            // The umask does not apply to an explicit chmod.
+            // Set the mode again explicitly, because the umask may have masked it at creation.
             let opened = created.and_then(|()| set_mode(directory, 0o755));
             opened.map_err(|e| with_path(directory, &e))?;
 
@@ -83,8 +85,8 @@ impl WaitDirectories {
             replace(&directory.join(PROGRAM), program, 0o555)?;
         }
 
-        // A container in a user namespace has to traverse the parent directories as "others", who
-        // may not list them.
+        // A container in a user namespace accesses the parent directories as "others". Let it traverse
+        // them, without allowing it to list them.
         for directory in [data_dir.to_owned(), data_dir.join(DIRECTORY)] {
             let opened = fs::metadata(&directory)
                 .and_then(|meta| set_mode(&directory, meta.permissions().mode() | 0o011));
@@ -110,9 +112,9 @@ fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
-/// Writes a file unless its content and mode are already right: running containers share its inode.
-/// If writing fails for another reason than permissions (a full disk, for example), keeps an
-/// existing file and only logs a warning.
+/// Writes a file atomically. A file with the right content and mode is left alone, because running
+/// containers share its inode. If writing fails for any reason but permissions (a full disk, for
+/// example), keeps an existing file and only logs a warning.
 fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let same = fs::read(path).is_ok_and(|old| old == content);
     if same && fs::metadata(path).is_ok_and(|meta| meta.permissions().mode() & 0o777 == mode) {
@@ -152,13 +154,21 @@ mod tests {
 
     use super::*;
 
+    fn inode(directory: &Path) -> u64 {
+        fs::metadata(directory.join("w")).unwrap().ino()
+    }
+
+    fn mode(path: &Path) -> u32 {
+        fs::metadata(path).unwrap().permissions().mode() & 0o777
+    }
+
     #[test]
     fn directories_are_kept_and_replaced_at_an_upgrade() {
         let dir = tempfile::tempdir().unwrap();
         let (helper, data) = (b"one", dir.path().join("data"));
         DirBuilder::new().mode(0o700).create(&data).unwrap();
+
         let directories = WaitDirectories::prepare_from(helper, &data, true).unwrap();
-        let inode = |directory: &Path| fs::metadata(directory.join("w")).unwrap().ino();
         let before = inode(&directories.wait);
         assert_eq!(
             WaitDirectories::prepare_from(helper, &data, true).unwrap(),
@@ -182,7 +192,6 @@ mod tests {
                 fs::read_to_string(directory.join("way")).ok().as_deref(),
                 mode_file
             );
-            let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
             assert_eq!(
                 (mode(directory), mode(&directory.join("w"))),
                 (0o755, 0o555)
@@ -195,6 +204,7 @@ mod tests {
                 "left over in {directory:?}"
             );
         }
+
         // Existing containers follow a changed --no-multicast-route.
         let mode_file = || fs::read_to_string(directories.wait.join("way")).ok();
         WaitDirectories::prepare_from(helper, &data, false).unwrap();

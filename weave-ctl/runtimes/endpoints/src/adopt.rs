@@ -1,9 +1,11 @@
-//! Records for interfaces that have none: those of Weave Net, or of a daemon whose data are lost.
+//! Creates records for interfaces that have none, because Weave Net created them or because the
+//! daemon's data was lost.
 //!
-//! The kernel tells the namespace behind a port, and the allocator the owner of its addresses.
+//! The kernel reveals which namespace is behind a port, and the allocator knows who owns its
+//! addresses.
 //!
-//! Adoption runs when the daemon starts. It also deletes unfinished ports, and tells network policy
-//! about the labels of all others.
+//! Adoption runs when the daemon starts. It also deletes half-created ports, and passes the labels of
+//! all other ports to network policy.
 
 use std::net::IpAddr;
 
@@ -27,15 +29,15 @@ use crate::record::{identity, is_runtime_id};
 use crate::{Assigned, Endpoints, EndpointsState, Error, Record, Runtime};
 
 impl Endpoints {
-    /// Gives each port a record, and tells network policy the labels that it lacks.
+    /// Gives each port a record, and passes its labels to network policy if they are missing there.
     pub(crate) async fn adopt(&self) -> Result<(), Error> {
         let state = &self.0;
         let owners = self.control().owners().await?;
         let mut ports = state.nl.links().await?;
         ports.retain(|link| link.is_pair() && is_port(&link.name));
 
-        // The previous daemon ended while it was attaching these ports. Those with a saved record
-        // are created again later.
+        // Delete the ports that the previous daemon was still attaching when it exited. If such a port has
+        // a saved record, it is created again later.
         let unfinished: Vec<_> = ports.extract_if(.., |port| port.is_unfinished()).collect();
         for port in unfinished {
             state.deleter.delete(&port).await?;
@@ -66,7 +68,8 @@ impl Endpoints {
             }
         }
 
-        // Docker has removed these through the standby process, so they must not be restored.
+        // A plugin record without a port means that Docker removed the endpoint through the standby
+        // process. Detach these records, so that their interfaces aren't restored.
         let detachments: Vec<_> = known
             .iter()
             .filter(|record| {
@@ -87,8 +90,8 @@ impl Endpoints {
 
         let container = &mut record.container;
         if in_force.is_none() && settings.is_kubernetes && record.runtime == Runtime::Cni {
-            // A pod that was attached while policies were ignored has been taken for a container
-            // without labels.
+            // A pod that was attached while policies were ignored was recorded as a container without labels.
+            // Discard that, so that its real labels are looked up.
             container
                 .labels
                 .take_if(|labels| labels.pod.is_none() && labels.workload.labels.is_empty());
@@ -121,7 +124,8 @@ impl Endpoints {
         let _ = slot.store(Some(record.clone())).await;
 
         if in_force.is_none() {
-            // The first rules wait for the labels of all ports, so the answer is not awaited.
+            // Don't wait for the result. The first rule set is only compiled once all ports have reported
+            // their labels, so waiting here would block adoption.
             let state = self.0.clone();
             let port = port.clone();
             tokio::spawn(async move { state.admit(&record, port).await });
@@ -130,8 +134,8 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Gives bandwidth limits to the container at `address`, if Weave Net has attached it and it
-    /// has none.
+    /// Applies bandwidth limits to the container at `address`, if Weave Net attached it and it has no
+    /// limits yet.
     ///
     /// # Errors
     /// If the kernel refuses, or the daemon stops.
@@ -140,11 +144,11 @@ impl Endpoints {
         address: IpAddr,
         limits: BandwidthLimits,
     ) -> Result<(), Error> {
-        let holders = self
+        let matching = self
             .records(|record: &Record| record.addresses.iter().any(|own| own.cidr.ip() == address))
             .await;
 
-        for found in holders {
+        for found in matching {
             let slot = self.lock(found.key()).await;
             let (Some(mut record), Some(port)) = (slot.record(), slot.port().await?) else {
                 continue;
@@ -160,8 +164,10 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Handles the list of all of Docker's containers, running or not: forgets those that were
-    /// removed, and ends the wait of other runtimes' containers for Docker's labels.
+    /// Reconciles the records with `ids`, the list of all of Docker's containers, running or not.
+    ///
+    /// Forgets the containers that Docker has removed. An attached container that isn't listed belongs
+    /// to another runtime, so it stops waiting for labels from Docker.
     pub async fn docker_has(&self, ids: &[OwnerId]) {
         self.0
             .forget_choices(|id: &str| ids.iter().all(|known| known != id))
@@ -177,7 +183,8 @@ impl Endpoints {
 
         for found in absent {
             let slot = self.lock(found.key()).await;
-            // A container with an interface may be newer than the list.
+            // Forget only records without a port. A container that has one may have been created after the
+            // list was fetched.
             match (slot.record(), slot.port().await) {
                 (Some(record), Ok(None)) if record.runtime.follows_docker() => slot.forget().await,
                 (Some(mut record), Ok(Some(port)))
@@ -202,12 +209,13 @@ impl Endpoints {
 }
 
 impl EndpointsState {
-    /// Makes a port that Weave Net has created for a pod like a new one, and returns its new state.
+    /// Upgrades a port that Weave Net created for a pod to the settings of a new port, and returns its
+    /// new state.
     ///
-    /// Above all, the port gets its [`PortIdentity`]. By that the BPF programs check the pod's
-    /// source addresses, and recognise its packets after kube-proxy has translated them. Outside
-    /// Kubernetes a port stays as it is, because Weave Net's containers may be routers, and nothing
-    /// tells which.
+    /// Most importantly, the port gets its [`PortIdentity`]. The BPF programs use that to check the pod's
+    /// source addresses, and to recognise its packets after kube-proxy has translated them. Outside
+    /// Kubernetes, ports stay unchanged, because any of Weave Net's containers might be a router that
+    /// needs other source addresses.
     async fn update_inherited_port(&self, record: &Record, port: &Link) -> Result<Link, NetError> {
         let is_inherited_pod = self.settings.is_kubernetes && identity(port).is_none();
         let Some(mac) = record.interface.mac.filter(|_| is_inherited_pod) else {
@@ -221,7 +229,7 @@ impl EndpointsState {
             tracing::warn!(%error, port = %port.name, "a pod keeps the slower settings of Weave Net");
         }
 
-        // The identity comes last, because a port that has one is not updated again after a crash.
+        // Write the identity last. It marks the port as upgraded, so an earlier crash leads to a retry.
         let addresses = self.complete(&record.networks());
         let identity = PortIdentity::new(mac, addresses.iter().map(IpNetwork::ip));
         identity.write(&self.nl, port.index).await?;
@@ -229,8 +237,8 @@ impl EndpointsState {
         self.nl.link(&port.name).await
     }
 
-    /// Makes the record of a port; `None` if neither its container nor an owner of its addresses is
-    /// known.
+    /// Builds the record of a port. Returns `None` if neither its container nor the owner of its addresses
+    /// is known.
     async fn identify(
         &self,
         port: &Link,
@@ -252,7 +260,8 @@ impl EndpointsState {
         if port.name.starts_with(PLUGIN_HOST_END) {
             record.runtime = Runtime::Plugin;
 
-            // Only the lost record has kept the allocator from giving these to another container.
+            // Remove the addresses that the container inherited from its predecessor. Only the lost record
+            // reserved them, so the allocator could now give them to another container.
             if let Some(found) = found {
                 former_addresses::remove_all(&self.nl, &found.ns, port).await?;
             }
@@ -260,35 +269,14 @@ impl EndpointsState {
         }
 
         record.runtime = Runtime::Unknown;
-        let own: Vec<_> = ipv4(&record.networks()).map(|cidr| cidr.addr).collect();
-
-        // A container may have added a neighbour's address to its own, so the name of its port
-        // decides between two owners.
-        let candidates = owners
-            .iter()
-            .filter(|(_, owned)| owned.iter().any(|cidr| own.contains(&cidr.addr)));
-        let port_id = port.name.trim_start_matches(HOST_END);
-        if let Some((owner, owned)) =
-            candidates.min_by_key(|(owner, _)| !owner.starts_with(port_id))
-        {
-            record.owner.clone_from(owner);
-            for address in &mut record.addresses {
-                address.allocated = owned.iter().any(|cidr| cidr.ip() == address.cidr.ip());
-            }
-
-            // Network policy takes an address for its pod, so a pod must not keep those that it has
-            // given itself.
-            if self.settings.is_kubernetes && identity(port).is_none() {
-                record.addresses.retain(|address| address.allocated);
-            }
-        }
+        self.identify_owner(&mut record, port, owners);
 
         if let ["cni", _, id, _] = record.owner.split(':').collect::<Vec<_>>()[..] {
             record.runtime = Runtime::Cni;
             record.container.id = id.to_owned();
         }
 
-        // The saved record has the options of `weave attach`.
+        // If `weave attach` left a saved record for this owner, take its options from there.
         let saved = self
             .select(|saved: &Record| {
                 record.owner == saved.key() && saved.runtime == Runtime::Docker
@@ -303,6 +291,34 @@ impl EndpointsState {
         }
 
         Ok(Some(record).filter(|record| !record.owner.is_empty()))
+    }
+
+    /// Sets the record's owner to the one that the allocator lists for its addresses, and marks those
+    /// addresses as allocated.
+    fn identify_owner(&self, record: &mut Record, port: &Link, owners: &[(String, Vec<Cidr>)]) {
+        let own: Vec<_> = ipv4(&record.networks()).map(|cidr| cidr.addr).collect();
+
+        // Several owners match if the container has configured a neighbour's address. Prefer the owner
+        // whose ID is in the port's name.
+        let candidates = owners
+            .iter()
+            .filter(|(_, owned)| owned.iter().any(|cidr| own.contains(&cidr.addr)));
+        let port_id = port.name.trim_start_matches(HOST_END);
+        let Some((owner, owned)) = candidates.min_by_key(|(owner, _)| !owner.starts_with(port_id))
+        else {
+            return;
+        };
+
+        record.owner.clone_from(owner);
+        for address in &mut record.addresses {
+            address.allocated = owned.iter().any(|cidr| cidr.ip() == address.cidr.ip());
+        }
+
+        // Network policy identifies a pod by its addresses, so drop any that the pod has configured
+        // itself.
+        if self.settings.is_kubernetes && identity(port).is_none() {
+            record.addresses.retain(|address| address.allocated);
+        }
     }
 
     /// Reads the container end of a port and its addresses from the kernel into a record.

@@ -1,9 +1,11 @@
-//! The one sequence that makes, changes or restores an interface (control.md 4.5): validate, get
-//! addresses, plug in, register names. After a failure, everything is as it was before.
+//! Creates, changes and restores interfaces (control.md 4.5).
 //!
-//! `EndpointSlot::attach` runs the sequence in a task of its own, so that a caller who gives up
-//! cannot leave an interface half made. The task keeps the earlier record and the addresses that it
-//! has taken, which is all that it needs to undo its work.
+//! All three use the same sequence: validate, get addresses, plug in, register names. After a
+//! failure, everything is rolled back.
+//!
+//! `EndpointSlot::attach` runs the sequence in its own task, so that a caller who gives up cannot
+//! leave a half-created interface. The task's `AttachTransaction` keeps the previous record and the
+//! addresses taken so far, which is all it needs to undo its work.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -107,7 +109,7 @@ impl Wanted {
     /// Checks that an interface can work with such an address.
     ///
     /// # Errors
-    /// The reason why not.
+    /// If the address or subnet is unusable for an interface.
     pub fn check(&self) -> usable::Checked {
         match *self {
             Self::Exact(address) => usable::interface_address(address),
@@ -123,20 +125,22 @@ type PlanRoutes = Box<dyn Fn(&[IpNetwork]) -> Vec<Route> + Send + Sync>;
 /// Request for an interface.
 #[derive(Default)]
 pub struct InterfaceRequest {
-    /// Interface as it is to be. An existing one keeps its port, its addresses, and the labels and limits that are not
-    /// given here.
+    /// Desired state of the interface. An existing interface keeps its port and addresses, and also its
+    /// labels and limits unless they are set here.
     pub record: Record,
-    /// Network namespace of the record, if only its runtime can open that by its path.
+    /// The record's network namespace, already opened. It is set if only the runtime can open the
+    /// namespace by its path.
     pub ns: Option<Netns>,
     /// Host end of a veth that Docker has made for a named network. It becomes the port, in place of a new pair.
     pub veth: Option<Link>,
-    /// Addresses that the interface is to have.
+    /// Addresses to assign to the interface.
     pub wanted: Vec<Wanted>,
     /// Routes, if they depend on the addresses.
     pub routes: Option<PlanRoutes>,
-    /// Time limit for the addresses.
+    /// Time limit for obtaining the addresses.
     pub timeout: Option<Duration>,
-    /// Whether a user has asked. Names that the user has removed are then registered again.
+    /// Whether a user made this request directly. If so, DNS names that the user removed earlier are
+    /// registered again.
     pub is_explicit: bool,
     /// Whether `wanted` may come from the container's image, which must not choose a named network.
     pub is_from_image: bool,
@@ -163,7 +167,7 @@ pub struct AttachOutcome {
 }
 
 impl AttachOutcome {
-    /// Writes the warnings to the log, for a request that no user waits for. Returns the record.
+    /// Logs the warnings and returns the record. This is for requests with no user to show them to.
     pub fn log(self) -> Record {
         for note in &self.notes {
             let name = &self.record.container.name;
@@ -177,12 +181,12 @@ impl AttachOutcome {
 struct AttachTransaction {
     slot: EndpointSlot,
     before: Option<Record>,
-    /// Port of `before`, if it is the one to change.
+    /// Existing port, if the transaction changes it instead of creating a new one.
     port: Option<Link>,
     ns: Option<Netns>,
     /// Addresses that the owner had before.
     owned: Vec<Cidr>,
-    /// New addresses on their way to the disk.
+    /// Pending disk writes of newly allocated addresses.
     unsaved: std::sync::Mutex<Vec<Pending>>,
     /// Addresses that were taken for [`Record::inherited`].
     second: std::sync::Mutex<Vec<Address>>,
@@ -191,8 +195,8 @@ struct AttachTransaction {
 }
 
 impl EndpointSlot {
-    /// Makes the interface, or changes it, or restores it. Dropping the future ends a wait for addresses; all other
-    /// steps run to their end.
+    /// Creates, changes or restores the interface. Dropping the future cancels a wait for addresses, but
+    /// all other steps run to completion.
     ///
     /// # Errors
     /// If a step fails. The earlier ones are then undone.
@@ -214,8 +218,8 @@ impl EndpointSlot {
                         .await;
                 }
 
-                // A stopping node answers no request. The next daemon goes on from the saved
-                // record.
+                // Roll back after a failure. That is expected to fail while the node is stopping, so don't warn
+                // then; the next daemon continues from the saved record.
                 if attached.is_err()
                     && let Err(error) = attaching.undo().await
                     && !error.is_stopping()
@@ -232,8 +236,9 @@ impl EndpointSlot {
         answered.await.unwrap_or(Err(RequestError::Stopping.into()))
     }
 
-    /// Waits until network policy applies to the port with the labels of a container that is about to start. The record
-    /// stays as it is until [`Self::attach`] describes the running container, and reports any warnings.
+    /// Applies the labels of a container that is about to start to its port, and waits until network
+    /// policy is enforced with them. The record stays unchanged, and warnings are dropped: a later
+    /// [`Self::attach`] for the running container takes care of both.
     ///
     /// # Errors
     /// If there is no such port, or its rules cannot be enforced.
@@ -247,7 +252,7 @@ impl EndpointSlot {
 }
 
 impl AttachTransaction {
-    /// Checks all that can be checked without a change, and completes `record` from the earlier one.
+    /// Runs all checks that need no changes, and fills in `record` from the previous record.
     async fn validate(
         slot: EndpointSlot,
         record: &mut Record,
@@ -297,23 +302,7 @@ impl AttachTransaction {
         check_name(&record.interface.name)?;
         usable::mtu(record.interface.mtu)?;
 
-        // All networks share one bridge, so a MAC address from the user could collide with that of
-        // another container. Use a random address on the bridge, and translate at the port.
-        let is_chosen = same.is_none()
-            && record.runtime.owns_interface()
-            && record.interface.mac.is_some()
-            && (record.container.has_chosen_mac || !docker_veth::is_adopted(&record.port));
-        let has_named_networks = state.control.node.networks().disjoint().next().is_some();
-        if is_chosen && (has_named_networks || state.control.host.can_substitute_macs()) {
-            record.interface.substitute_mac = Some(local_unicast(rand::random()));
-        }
-
-        // The MAC address is chosen here, so that the record can be saved while the interface is
-        // made.
-        record
-            .interface
-            .mac
-            .get_or_insert(local_unicast(rand::random()));
+        state.choose_macs(record, same.is_none());
 
         if let (Runtime::Plugin, Some(port), Some(ns)) = (record.runtime, &port, &ns) {
             state.read_interface(record, port, Some(ns)).await?;
@@ -331,7 +320,8 @@ impl AttachTransaction {
         })
     }
 
-    /// Returns the earlier record, if its interface is changed instead of made anew.
+    /// Returns the previous record, if the transaction changes its interface instead of creating a new
+    /// one.
     fn changed(&self) -> Option<&Record> {
         self.port.as_ref().and(self.before.as_ref())
     }
@@ -354,7 +344,8 @@ impl AttachTransaction {
             record.interface.routes = plan(&record.networks());
         }
 
-        // The interface of the container's previous run must not keep its addresses.
+        // If the interface from the container's previous run still exists, delete it so that it stops
+        // using the addresses.
         if self.port.is_none()
             && let Some(stale) = self.slot.port().await?
         {
@@ -402,7 +393,8 @@ impl AttachTransaction {
         })
     }
 
-    /// Gets the wanted addresses, and those that a new interface inherits. Returns the former.
+    /// Obtains the requested addresses and returns them. A new interface also gets the addresses of the
+    /// previous one, which are only added to the record.
     async fn take_all(
         &self,
         record: &mut Record,
@@ -455,13 +447,13 @@ impl AttachTransaction {
         Ok(addresses)
     }
 
-    /// Returns the named network that the earlier record has an address for.
+    /// Returns the named network that `address` was assigned for in the previous record.
     fn earlier_network(&self, address: IpNetwork) -> Option<NetworkName> {
         self.before.as_ref()?.network_of(address).cloned()
     }
 
-    /// Before an interface is made anew, releases the earlier addresses that no longer lead to their networks, and
-    /// returns them. A runtime that knows the addresses keeps them.
+    /// Before an interface is recreated, releases and returns those of its previous addresses that are no
+    /// longer on the network they were assigned for. Does nothing if the runtime manages the addresses.
     async fn release_outdated(&self, record: &Record) -> Result<Vec<IpNetwork>, Error> {
         let Some(before) = &self.before else {
             return Ok(Vec::new());
@@ -478,8 +470,8 @@ impl AttachTransaction {
         }
 
         for address in &outdated {
-            // The network may end with this address. If it has no successor, the request for a new
-            // address says so.
+            // Releasing this address may remove the network's last user, so make sure first that the network
+            // has a current subnet. Ignore errors; the request for a new address reports them.
             if let Some(name) = before.network_of(*address) {
                 let _ = self.slot.state.control.subnet_of(name).await;
             }
@@ -492,7 +484,7 @@ impl AttachTransaction {
         Ok(outdated)
     }
 
-    /// Adds an address to the record, if it is on the network that was meant.
+    /// Adds an address to the record, after checking that it is on the intended network `meant`.
     fn assign(
         &self,
         record: &mut Record,
@@ -507,8 +499,8 @@ impl AttachTransaction {
         Ok(())
     }
 
-    /// Gives the record one wanted address. A request that weave repeats for a container means the same network as it
-    /// did the first time.
+    /// Obtains one requested address and adds it to the record. When weave repeats a request for a
+    /// container, as at a restart, the address must be on the same network as the first time.
     async fn fulfil(
         &self,
         record: &mut Record,
@@ -523,7 +515,7 @@ impl AttachTransaction {
         };
 
         let meant = match earlier {
-            // A running container stays where it is.
+            // Don't move a running container to another address, even if its network has changed.
             Some(own) if self.port.is_some() && record.is_outdated(own.cidr, &networks) => {
                 return Ok(own);
             }
@@ -539,7 +531,8 @@ impl AttachTransaction {
         Ok(taken)
     }
 
-    /// Gives a new interface an address of the earlier one, or another one of the subnet if weave had chosen it.
+    /// Gives a new interface an address of the previous one. If that is no longer available and weave had
+    /// chosen it, allocates another one in the same subnet.
     async fn take_again(&self, record: &mut Record, address: Assigned) -> Result<(), Error> {
         let subnet = ipv4(&[address.cidr]).next().map(Cidr::network);
         let taken = match self.claim(record, address.cidr).await {
@@ -566,7 +559,7 @@ impl AttachTransaction {
         self.assign(record, taken, Some(name))
     }
 
-    /// Returns the address in a subnet of the container that this one replaces.
+    /// Returns the addresses in `subnet` that belonged to the container which this one replaces.
     async fn inherited(&self, record: &Record, subnet: Cidr) -> Result<Vec<Address>, Error> {
         let endpoints = Endpoints(self.slot.state.clone());
         match &record.container.labels {
@@ -579,7 +572,8 @@ impl AttachTransaction {
         }
     }
 
-    /// Gives an interface of Docker's plugin its predecessor's addresses as well.
+    /// Adds the addresses of the container's predecessor to an interface of Docker's plugin, alongside the
+    /// one that Docker has assigned.
     async fn inherit_second(&self, record: &mut Record) -> Result<(), Error> {
         let Some(own) = ipv4(&record.networks()).next() else {
             return Ok(());
@@ -606,7 +600,8 @@ impl AttachTransaction {
     async fn take(&self, record: &Record, wanted: &Wanted) -> Result<Assigned, Error> {
         let state = &self.slot.state;
 
-        // A running container keeps what Weave Net has given it.
+        // Skip validation for an address that the container already has, because Weave Net may have
+        // accepted one that weave would reject.
         if !matches!(wanted, Wanted::Exact(cidr) if record.networks().contains(cidr)) {
             wanted.check()?;
         }
@@ -677,8 +672,8 @@ impl AttachTransaction {
             .await
     }
 
-    /// Makes or changes the pair of interfaces. The container can use new addresses only once its rules are enforced.
-    /// Returns warnings.
+    /// Creates or changes the veth pair, and returns warnings. The container can use new addresses only
+    /// once its rules are enforced.
     async fn plug_in(
         &self,
         record: &Record,
@@ -699,29 +694,18 @@ impl AttachTransaction {
         let has_other_sources = earlier.map_or(&Sources::None, Record::sources) != record.sources();
         match (&self.ns, &self.port) {
             (Some(ns), Some(port)) if record.runtime == Runtime::Plugin => {
-                if has_other_sources {
-                    let mut request = state.attach_request(record, ns);
-                    // Docker has set the interface up in its own way.
-                    request.interface.multicast_filter = false;
-                    request.multicast_route = false;
-                    reconfigure(nl, &request, |port| state.admit(record, port).map_ok(drop))
-                        .await?;
-                }
-
-                let former: Vec<IpAddr> = record.inherited.iter().map(IpNetwork::ip).collect();
-                former_addresses::allow(nl, &record.port, &former).await?;
-                notes.extend(state.enforce(record).await?);
-
-                plugin_pair::set_up(ns, port, settings.ipv6).await?;
-                former_addresses::add(ns, port, &former).await?;
+                let warnings = state
+                    .update_plugin_interface(record, ns, port, has_other_sources)
+                    .await?;
+                notes.extend(warnings);
             }
             (Some(ns), _) => {
                 let request = state.attach_request(record, ns);
                 let admitted = attach(nl, &request, |port| async {
                     notes.extend(state.admit(record, port).await?);
                     if record.options.rewrite_hosts {
-                        // A container that waits for its interface reads the file as soon as that
-                        // is up.
+                        // Rewrite the hosts file before the interface comes up, because a container that is waiting
+                        // for its interface may read the file immediately.
                         let addresses = state.complete(&request.addrs);
                         let files = &record.container.files;
                         match files.rewrite_hosts(&addresses, &record.options.add_hosts) {
@@ -817,7 +801,7 @@ impl AttachTransaction {
             .collect()
     }
 
-    /// Puts interface, record and addresses back as they were.
+    /// Restores the interface, the record and the addresses to their previous state.
     async fn undo(&self) -> Result<(), Error> {
         let slot = &self.slot;
         let control = &self.slot.state.control;
@@ -864,7 +848,8 @@ fn keep_interface(record: &mut Record, same: &Record) {
     record.network_names.clone_from(&same.network_names);
 }
 
-/// Completes the record of a new interface. The addresses and the bandwidth that the user has chosen for a Docker container also apply to its next run.
+/// Fills in the record of a new interface. The addresses and bandwidth limits that the user chose for
+/// a Docker container carry over to its next run.
 fn keep_user_choices(record: &mut Record, before: Option<&Record>) {
     let chosen = before.filter(|before| before.runtime == Runtime::Docker);
     record.addresses = chosen
@@ -875,7 +860,7 @@ fn keep_user_choices(record: &mut Record, before: Option<&Record>) {
     record.options.bandwidth = record.options.bandwidth.or(bandwidth);
 }
 
-/// Returns a warning if a container loses labels, as that may take it out of policies.
+/// Returns a warning if a container loses labels, because policies may then stop selecting it.
 fn lost_labels(before: &Record, after: &Record) -> Option<String> {
     let [old, new] =
         [before, after].map(|record| Some(&record.container.labels.as_ref()?.workload.labels));
@@ -903,6 +888,57 @@ impl EndpointsState {
             limits: record.limits(),
             sources: record.sources().clone(),
         }
+    }
+
+    /// Fills in the MAC addresses of a record. `is_new` is false if the interface already exists.
+    fn choose_macs(&self, record: &mut Record, is_new: bool) {
+        // All networks share one bridge, so a MAC address from the user could collide with that of
+        // another container. Use a random address on the bridge, and translate at the port.
+        let is_chosen = is_new
+            && record.runtime.owns_interface()
+            && record.interface.mac.is_some()
+            && (record.container.has_chosen_mac || !docker_veth::is_adopted(&record.port));
+        let has_named_networks = self.control.node.networks().disjoint().next().is_some();
+        if is_chosen && (has_named_networks || self.control.host.can_substitute_macs()) {
+            record.interface.substitute_mac = Some(local_unicast(rand::random()));
+        }
+
+        // Choose the MAC address now instead of leaving it to the kernel, so that the record can be saved
+        // while the interface is being created.
+        record
+            .interface
+            .mac
+            .get_or_insert(local_unicast(rand::random()));
+    }
+
+    /// Applies a record to an existing interface of Docker's plugin, and returns warnings.
+    /// `has_other_sources` is true if the allowed source addresses have changed.
+    async fn update_plugin_interface(
+        &self,
+        record: &Record,
+        ns: &Netns,
+        port: &Link,
+        has_other_sources: bool,
+    ) -> Result<Vec<String>, Error> {
+        if has_other_sources {
+            // Docker has configured the interface itself, so leave its multicast settings alone.
+            let mut request = self.attach_request(record, ns);
+            request.interface.multicast_filter = false;
+            request.multicast_route = false;
+            reconfigure(&self.nl, &request, |port| {
+                self.admit(record, port).map_ok(drop)
+            })
+            .await?;
+        }
+
+        let former: Vec<IpAddr> = record.inherited.iter().map(IpNetwork::ip).collect();
+        former_addresses::allow(&self.nl, &record.port, &former).await?;
+        let warnings = self.enforce(record).await?;
+
+        plugin_pair::set_up(ns, port, self.settings.ipv6).await?;
+        former_addresses::add(ns, port, &former).await?;
+
+        Ok(warnings)
     }
 
     /// Makes Docker's veth the port of a record, and opens it once its rules are enforced. Returns warnings.
@@ -945,8 +981,8 @@ impl EndpointsState {
 
         let labelling = match record.container.labels.clone() {
             Some(labels) => {
-                // If the records are lost, the container must not pass for one without labels,
-                // which no policy selects.
+                // Mark the port itself as labelled. If the records are ever lost, the container then isn't
+                // mistaken for one without labels, which no policy would select.
                 let has_labels =
                     !labels.workload.labels.is_empty() || labels.workload.egress.is_some();
                 DeviceMark::Labelled
@@ -971,11 +1007,11 @@ impl EndpointsState {
 }
 
 impl Endpoints {
-    /// Checks an address that an image has chosen for the container `id`. The allocator knows only the addresses of its
-    /// range.
+    /// Checks that an address which an image requests for the container `id` isn't in use. The allocator
+    /// can't tell, because it knows only the addresses in its own range.
     ///
     /// # Errors
-    /// Names the user of the address: this host, one of its containers, or, as far as it is known, one of another host.
+    /// If this host, one of its containers, or a known container on another host uses the address.
     pub async fn check_unused(&self, id: &str, address: IpAddr) -> Result<(), Error> {
         let EndpointsState { nl, control, .. } = &*self.0;
 

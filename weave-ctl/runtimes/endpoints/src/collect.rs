@@ -1,8 +1,9 @@
-//! Restores interfaces that another program has deleted, and releases what containers hold that
-//! ended without being detached.
+//! Restores interfaces that another program has deleted, and releases the addresses and names of
+//! containers that ended without being detached.
 //!
-//! The kernel deletes a port together with its container's network namespace. So a record without a
-//! port either has its namespace, and is restored, or has vanished.
+//! The kernel deletes a port together with its container's network namespace. So if a record's port
+//! is missing but the namespace still exists, the interface is restored. If the namespace is gone too,
+//! the container has ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -15,12 +16,12 @@ use crate::{EndpointSlot, Endpoints, Error, InterfaceRequest, Record, Runtime};
 const GRACE: Duration = Duration::from_secs(30);
 /// Interval between checks, which also make up for lost notifications.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Delay after a notification, as deletions come in groups.
+/// Delay between a notification and the check, so that one check covers a burst of deletions.
 const DELAY: Duration = Duration::from_millis(200);
 /// Pause after a repair, in case another program deletes the interface again and again.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Times at which containers were first found missing, by a name for one run of the container.
+/// Times at which containers were first found missing. Each key identifies one run of a container.
 #[derive(Default)]
 struct MissingContainers {
     earlier: BTreeMap<String, Instant>,
@@ -28,7 +29,8 @@ struct MissingContainers {
 }
 
 impl MissingContainers {
-    /// Records that a container is missing. Returns whether all checks have found that for `limit`.
+    /// Records that a container is missing. Returns whether it has been missing in every check for at
+    /// least `limit`.
     fn has_lasted(&mut self, name: String, limit: Duration) -> bool {
         let since = self
             .earlier
@@ -72,8 +74,9 @@ impl Endpoints {
         }
     }
 
-    /// Finds new paths for namespaces: a runtime with its own mounts starts their processes after
-    /// the attachment, and the process of `pid:N` may end before the others.
+    /// Finds new paths for namespaces that can't be opened at their recorded path. This happens if a
+    /// runtime mounts the namespace privately and starts its processes only after the attachment, or if
+    /// the process of a `pid:N` target exits before the container's other processes.
     async fn find_hidden(&self) {
         let mut hidden = self
             .0
@@ -107,8 +110,8 @@ impl Endpoints {
 
         let mut has_repaired = false;
         for found in without_port {
-            // A request may be working on the interface, or have done so since the links were
-            // listed.
+            // Skip the interface if a request is working on it. Then look for the port again, because a
+            // request may have created it since the links were listed.
             let Some(slot) = self.try_lock(found.key()) else {
                 continue;
             };
@@ -141,9 +144,9 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Checks the owners that have addresses but no record: the daemon was killed in between, or a
-    /// client of the HTTP interface has asked for them. Only those are released whose name shows
-    /// when they are no longer needed.
+    /// Checks the owners that have addresses but no record. These exist if the daemon was killed between
+    /// allocating and saving, or if a client allocated through the HTTP API. An owner is released only if
+    /// its name refers to a network namespace that no longer exists.
     async fn check_owners(&self, missing: &mut MissingContainers) -> Result<(), Error> {
         let recorded: BTreeSet<_> = crate::locked(&self.0.records).keys().cloned().collect();
 
@@ -208,8 +211,8 @@ impl EndpointSlot {
             return;
         }
 
-        // Docker may start the container again, which then gets the same addresses if they are
-        // still free.
+        // Keep the record if Docker may start the container again, so that it then gets the same addresses
+        // if they are still free.
         let mut stopped = record
             .filter(|record| record.runtime.follows_docker() && self.state.settings.follows_docker);
         if let Some(record) = &mut stopped {

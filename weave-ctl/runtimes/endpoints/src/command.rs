@@ -16,13 +16,14 @@ use weave_container_net::ps;
 use weave_netlink::NetError;
 use weave_node_handle::IfRemoved;
 use weave_policy::workload::Labels;
-use weave_types::address::IpNetwork;
+use weave_types::address::{Cidr, IpNetwork};
 use weave_types::sources;
 
 use crate::record::{EndpointContainer, is_runtime_id};
 use crate::{Endpoints, Error, InterfaceRequest, Record, Runtime, Wanted};
 
-/// Warning about labels and limits of a container whose runtime makes a new interface for each run.
+/// Warning that labels and limits won't survive a restart, for containers whose runtime creates a new
+/// interface for each run.
 const TEMPORARY: &str = "--label and --rate last only until the container restarts, because its runtime reattaches \
                          it. See docs/reference/policy.md and docs/reference/services.md for persistent alternatives.";
 
@@ -128,11 +129,68 @@ fn has_runtime_labels(record: &Record) -> bool {
     is_pod || record.runtime.follows_docker() || record.runtime == Runtime::Plugin
 }
 
+/// Keeps only the preferred records, unless there are none.
+fn narrow(records: &mut Vec<Record>, is_preferred: impl Fn(&Record) -> bool) {
+    if records.iter().any(&is_preferred) {
+        records.retain(is_preferred);
+    }
+}
+
+/// Turns `weave attach` into one request for each interface of the container. `record` describes the
+/// command, `present` lists the existing interfaces, and `has_settings` is true if the command sets
+/// labels or limits. Only the first request can ask for addresses.
+fn interface_requests(
+    record: &Record,
+    mut wanted: Vec<Wanted>,
+    mut present: Vec<Record>,
+    has_settings: bool,
+) -> Vec<InterfaceRequest> {
+    let is_change = (has_settings || record.chosen.sources.is_some())
+        && present.iter().any(|own| !own.port.is_empty());
+    let is_of_runtime = present.iter().any(|other| other.runtime.owns_interface());
+
+    let mut requests = Vec::new();
+    if !wanted.is_empty() || !is_of_runtime {
+        // Fall back to the default subnet, unless the command only changes settings. That must not add
+        // the default subnet to a container that is attached to other subnets.
+        if wanted.is_empty() && !is_change {
+            wanted.push(Wanted::Any(None));
+        }
+
+        // Reuse the existing record if the container was attached under another name, such as `pid:N`.
+        let own = match present
+            .extract_if(.., |other| !other.runtime.owns_interface())
+            .next()
+        {
+            Some(own) if own.owner != record.owner => Record {
+                options: record.options.clone(),
+                ..own
+            },
+            _ => record.clone(),
+        };
+        requests.push(InterfaceRequest {
+            wanted,
+            ..own.into()
+        });
+    }
+
+    for mut other in present {
+        if other.container.namespace.is_none() && record.runtime == Runtime::Docker {
+            other.owner = record.owner.clone();
+            other.container = record.container.clone();
+        }
+        other.options.bandwidth = record.options.bandwidth;
+        requests.push(other.into());
+    }
+
+    requests
+}
+
 impl Endpoints {
     /// Returns the records of a container's interfaces.
     ///
     /// # Errors
-    /// If a name stands for several containers.
+    /// If a name matches several containers.
     pub async fn find(&self, target: &Target) -> Result<Vec<Record>, Error> {
         let name = match target {
             Target::All => return Ok(self.records(|_| true).await),
@@ -144,14 +202,10 @@ impl Endpoints {
             .records(|record| record.container.is_called(name))
             .await;
 
-        // A container's own name counts for more than another one's alias, and a running container
-        // for more than one that has ended.
-        let is_named: &dyn Fn(&Record) -> bool = &|record| record.container.name == *name;
-        for is_preferred in [is_named, &|record| record.container.may_run()] {
-            if found.iter().any(is_preferred) {
-                found.retain(is_preferred);
-            }
-        }
+        // If several containers match, prefer a match by name to a match by alias, and then a running
+        // container to one that has ended.
+        narrow(&mut found, |record| record.container.name == *name);
+        narrow(&mut found, |record| record.container.may_run());
 
         let containers: BTreeSet<_> = found
             .iter()
@@ -167,7 +221,8 @@ impl Endpoints {
     }
 
     async fn find_running(&self, running: &Record) -> Result<Vec<Record>, Error> {
-        // Docker does not tell its plugin the namespace, so the kernel is asked.
+        // Records from Docker's plugin may not know their namespace yet. Match those by asking the kernel
+        // which ports lead into the container.
         let ports = match running.container.namespace.clone() {
             Some(mut namespace) if !self.records(lacks_namespace).await.is_empty() => {
                 ps::host_ends(&self.0.nl, &namespace.locate().await?).await?
@@ -184,15 +239,15 @@ impl Endpoints {
         Ok(records.await)
     }
 
-    /// Executes `weave attach`. Limits and labels apply to all interfaces of the container. One that its runtime has
-    /// attached gets a further interface only if the user gives addresses.
+    /// Executes `weave attach`. Limits and labels apply to all interfaces of the container. If its runtime
+    /// has already attached it, it gets an additional interface only if the user gives addresses.
     ///
     /// # Errors
     /// If the request is invalid, or a step fails. Nothing is changed then.
     pub async fn attach(&self, request: Attach) -> Result<Changed, Error> {
         let Attach {
             mut record,
-            mut wanted,
+            wanted,
             labels,
         } = request;
 
@@ -209,7 +264,8 @@ impl Endpoints {
             return Err(Error::LabelledByRuntime(name));
         }
 
-        // A further interface must not escape the container's rules and limits.
+        // An additional interface gets the labels and limits of the existing one, so that the container
+        // can't use it to bypass them.
         if let Some(other) = present.iter().find(|other| other.runtime.owns_interface()) {
             record.container.labels = other.container.labels.clone().or(record.container.labels);
             record.container.limits = record.container.limits.or(Some(other.limits()));
@@ -222,46 +278,11 @@ impl Endpoints {
             record.chosen.sources.get_or_insert(sources.parse()?);
         }
 
-        // A container that is attached to other subnets must not join the default one by a change
-        // of its settings.
         let has_settings = labels.is_some() || record.options.bandwidth.is_some();
-        let is_change = (has_settings || record.chosen.sources.is_some())
-            && present.iter().any(|own| !own.port.is_empty());
-        let is_of_runtime = present.iter().any(|other| other.runtime.owns_interface());
-        let is_temporary = has_settings && is_of_runtime;
+        let is_temporary =
+            has_settings && present.iter().any(|other| other.runtime.owns_interface());
 
-        let mut requests = Vec::new();
-        if !wanted.is_empty() || !is_of_runtime {
-            if wanted.is_empty() && !is_change {
-                wanted.push(Wanted::Any(None));
-            }
-
-            // The container may have been attached under another name, such as `pid:N`.
-            let own = match present
-                .extract_if(.., |other| !other.runtime.owns_interface())
-                .next()
-            {
-                Some(own) if own.owner != record.owner => Record {
-                    options: record.options.clone(),
-                    ..own
-                },
-                _ => record.clone(),
-            };
-            requests.push(InterfaceRequest {
-                wanted,
-                ..own.into()
-            });
-        }
-
-        for mut other in present {
-            if other.container.namespace.is_none() && record.runtime == Runtime::Docker {
-                other.owner = record.owner.clone();
-                other.container = record.container.clone();
-            }
-            other.options.bandwidth = record.options.bandwidth;
-            requests.push(other.into());
-        }
-
+        let mut requests = interface_requests(&record, wanted, present, has_settings);
         for request in &mut requests {
             request.is_explicit = true;
             request
@@ -282,8 +303,8 @@ impl Endpoints {
         Ok(changed)
     }
 
-    /// Executes requests for several interfaces, of which only the first may want addresses. That one comes last, so
-    /// that a failure leaves only limits and labels to be set back.
+    /// Executes requests for several interfaces. Only the first request may ask for addresses. It runs
+    /// last, so that after a failure only limits and labels have to be rolled back.
     async fn attach_all(&self, requests: Vec<InterfaceRequest>) -> Result<Changed, Error> {
         let mut changed = Changed::default();
         let mut done = Vec::<Record>::new();
@@ -299,7 +320,7 @@ impl Endpoints {
                     for mut before in done {
                         before.options.bandwidth = Some(before.limits());
                         before.chosen.sources = Some(before.sources().clone());
-                        // The first error is reported.
+                        // Ignore errors of the rollback, and report the original one.
                         let _ = self.lock(before.key()).await.attach(before.into()).await;
                     }
                     return Err(error);
@@ -321,8 +342,8 @@ impl Endpoints {
         Ok(changed)
     }
 
-    /// Removes the addresses on superseded or blocked networks whose successors an interface has just joined. Returns
-    /// warnings.
+    /// After an interface has joined named networks, removes its addresses on superseded or blocked
+    /// networks with the same names. Returns warnings.
     async fn leave_outdated(&self, record: &Record, wanted: &[Wanted]) -> Vec<String> {
         let networks = self.control().node.networks();
         let mut outdated = Vec::new();
@@ -356,8 +377,8 @@ impl Endpoints {
 
         let records = self.find(&request.target).await?;
 
-        // An address of the container may change in its next run, so the name is tied to its
-        // subnet.
+        // The container may get a different address in its next run. So if the user names one of its own
+        // addresses, tie the name to that address's subnet.
         let own: Vec<_> = records.iter().flat_map(Record::networks).collect();
         let mut places: Vec<Option<IpNetwork>> = addresses
             .iter()
@@ -384,7 +405,8 @@ impl Endpoints {
                     return Err(Error::TooManyNames(record.container.name));
                 }
                 Some(name) if !is_removal => {
-                    // Docker's plugin learns the container of an interface only after its start.
+                    // A record from Docker's plugin has no owner until the container has started. In that case only
+                    // save the name, so that it is registered later.
                     let node = &self.control().node;
                     let scope = record.scope();
                     let ips = places.iter().flat_map(|place| record.addresses_at(*place));
@@ -467,25 +489,15 @@ impl Endpoints {
         let owner = match (own, target) {
             (Some(own), _) => own.owner.clone(),
             (None, Target::Running(running)) => running.owner.clone(),
-            (None, Target::Named(name)) => {
-                let mut owners = control.owners().await?.into_iter().map(|(owner, _)| owner);
-                if name.starts_with("netns:") {
-                    name.as_str().into()
-                } else {
-                    owners
-                        .find(|owner| {
-                            name.len() >= 12 && is_runtime_id(owner) && owner.starts_with(name)
-                        })
-                        .unwrap_or_default()
-                }
-            }
+            (None, Target::Named(name)) => self.owner_named(name).await?,
             (None, Target::All) => return Ok(Changed::default()),
         };
 
         let slot = self.lock(&owner).await;
         let owned = control.lookup(&owner).await?;
         if !owned.is_empty() {
-            // The container would be disconnected, but keep its addresses.
+            // Fail early if the release can't be saved. Otherwise the container would be disconnected, but
+            // keep its addresses.
             control.check_disk().map_err(Error::CannotSave)?;
         }
 
@@ -507,38 +519,71 @@ impl Endpoints {
 
         let mut addresses = Vec::new();
         for wanted in wanted {
-            // Addresses that the interface has are not validated, because Weave Net may have
-            // accepted ones that are now invalid.
-            if let Wanted::Exact(address) = &wanted
-                && own.is_none_or(|own| own.networks().iter().all(|cidr| cidr.ip() != address.ip()))
-            {
-                wanted.check()?;
-            }
-
-            match wanted {
-                Wanted::Exact(address)
-                    if own.is_none() && owned.iter().all(|cidr| cidr.ip() != address.ip()) =>
-                {
-                    return Err(NetError::NotAttached.into());
-                }
-                Wanted::Exact(address) => addresses.push(address),
-                Wanted::Network(ref name) => {
-                    let found = own.map(|own| own.fulfilling(&wanted)).unwrap_or_default();
-                    if found.is_empty() && control.node.networks().named(name.as_str()).is_none() {
-                        return Err(Error::NoNetwork(name.clone()));
-                    }
-                    addresses.extend(found.iter().map(|own| own.cidr));
-                }
-                Wanted::Any(subnet) => {
-                    let default = self.settings().default_subnet.ok_or(Error::NoAllocation)?;
-                    let range = subnet.unwrap_or(default).range();
-                    let inside = owned.iter().filter(|cidr| range.contains(cidr.addr));
-                    addresses.extend(inside.copied().map(IpNetwork::from));
-                }
-            }
+            addresses.extend(self.matching_addresses(wanted, own, &owned)?);
         }
 
         let notes = slot.detach(Some(addresses.clone())).await?;
         Ok(Changed { addresses, notes })
+    }
+
+    /// Returns the allocator's owner for a container that has no record. `name` is either `netns:NAME` or
+    /// a prefix of the container's ID. Returns an empty string if nothing matches.
+    async fn owner_named(&self, name: &str) -> Result<String, Error> {
+        let owners = self.control().owners().await?;
+        if name.starts_with("netns:") {
+            return Ok(name.to_owned());
+        }
+
+        Ok(owners
+            .into_iter()
+            .map(|(owner, _)| owner)
+            .find(|owner| name.len() >= 12 && is_runtime_id(owner) && owner.starts_with(name))
+            .unwrap_or_default())
+    }
+
+    /// Returns the addresses that one argument of `weave detach` refers to. `own` is the container's
+    /// record, if it has one, and `owned` lists its addresses in the allocator.
+    fn matching_addresses(
+        &self,
+        wanted: Wanted,
+        own: Option<&Record>,
+        owned: &[Cidr],
+    ) -> Result<Vec<IpNetwork>, Error> {
+        // Addresses that the interface has are not validated, because Weave Net may have accepted ones
+        // that are now invalid.
+        if let Wanted::Exact(address) = &wanted
+            && own.is_none_or(|own| own.networks().iter().all(|cidr| cidr.ip() != address.ip()))
+        {
+            wanted.check()?;
+        }
+
+        match wanted {
+            Wanted::Exact(address)
+                if own.is_none() && owned.iter().all(|cidr| cidr.ip() != address.ip()) =>
+            {
+                Err(NetError::NotAttached.into())
+            }
+            Wanted::Exact(address) => Ok(vec![address]),
+            Wanted::Network(ref name) => {
+                let found = own.map(|own| own.fulfilling(&wanted)).unwrap_or_default();
+                if found.is_empty()
+                    && self
+                        .control()
+                        .node
+                        .networks()
+                        .named(name.as_str())
+                        .is_none()
+                {
+                    return Err(Error::NoNetwork(name.clone()));
+                }
+                Ok(found.iter().map(|own| own.cidr).collect())
+            }
+            Wanted::Any(subnet) => {
+                let default = self.settings().default_subnet.ok_or(Error::NoAllocation)?;
+                let range = subnet.unwrap_or(default).range();
+                let inside = owned.iter().filter(|cidr| range.contains(cidr.addr));
+                Ok(inside.copied().map(IpNetwork::from).collect())
+            }
+        }
     }
 }

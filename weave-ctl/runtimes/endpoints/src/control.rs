@@ -27,10 +27,11 @@ use weave_types::owner::OwnerId;
 
 use crate::{Endpoints, EndpointsState, Error, Record};
 
-/// Time after which a request with a time limit fails if only another host could answer it.
+/// Time after which a time-limited address request fails early, if it needs another host that is
+/// unreachable.
 const WAIT_FOR_PEER: Duration = Duration::from_secs(15);
 
-/// Request that is still to be awaited.
+/// Request that has been started, and whose result the caller must still await.
 pub type Pending = BoxFuture<'static, Result<(), RequestError>>;
 
 /// How long an owner keeps an address.
@@ -38,11 +39,11 @@ pub type Pending = BoxFuture<'static, Result<(), RequestError>>;
 pub enum AddressLifetime {
     /// Until a request releases it.
     UntilReleased,
-    /// It is also released when Docker reports the end of its owner.
+    /// Until a request releases it, or Docker reports that the owning container has ended.
     UntilContainerEnds,
 }
 
-/// Address that was allocated, but need not be on the disk yet.
+/// Address that was allocated, but may not have been saved to disk yet.
 pub struct AllocatedAddress {
     /// Address with the prefix length of its subnet.
     pub cidr: Cidr,
@@ -51,7 +52,8 @@ pub struct AllocatedAddress {
     pub saved: Pending,
 }
 
-/// The other parts of the daemon. Requests wait until it has started; dropping one cancels it.
+/// Handles to the other parts of the daemon. Requests wait until the daemon has started, and dropping
+/// a request's future cancels it.
 pub struct ControlPlane {
     pub node: NodeHandle,
     pub host: HostHandle,
@@ -113,8 +115,8 @@ impl ControlPlane {
         self.node.addresses_of(owner).await
     }
 
-    /// Returns the subnet of the active network with this name. One that has lost its subnet to
-    /// another network gets a new one, and an external one is put in force.
+    /// Returns the subnet of the active network with this name. A network that has lost its subnet to
+    /// another one gets a new subnet. A network outside the allocation range is activated first.
     pub(crate) async fn subnet_of(&self, name: &NetworkName) -> Result<Cidr, Error> {
         let node = &self.node;
         let networks = node.networks();
@@ -195,8 +197,8 @@ impl ControlPlane {
         self.node.zone().write().containers.set(key, client);
     }
 
-    /// Makes WeaveDNS forget the lookups from the addresses that are new in a record, which were
-    /// another container's.
+    /// Makes WeaveDNS forget past lookups from the addresses that a record has just gained, because another
+    /// container made those lookups.
     pub(crate) fn forget_lookups(&self, before: Option<&Record>, after: Option<&Record>) {
         let Some(dns) = &self.dns else { return };
 
@@ -231,8 +233,8 @@ impl ControlPlane {
         self.node.remove_names(filter).await
     }
 
-    /// Waits until source validation by the port's alias and network policy apply to a port, and
-    /// other hosts know its container. Returns warnings.
+    /// Waits until source validation and network policy are enforced on a port, and other hosts know about
+    /// its container. Returns warnings.
     pub(crate) async fn admit(
         &self,
         port: Link,
@@ -243,8 +245,8 @@ impl ControlPlane {
         self.node.admit_port(ifindex, labels).await
     }
 
-    /// Passes on an event of Docker, by which addresses and names are released. The node first
-    /// learns which interfaces have gone with the container.
+    /// Forwards a container event from Docker to the node, which releases addresses and names in response.
+    /// Lets the reconciler settle first, so that the node knows which interfaces are gone.
     ///
     /// # Errors
     /// If the daemon is stopping.
@@ -260,16 +262,16 @@ impl ControlPlane {
         self.node.save(key, value).await
     }
 
-    /// Fails with the reason while nothing can be saved.
+    /// Checks that the store can currently save changes.
     ///
     /// # Errors
-    /// [`RequestError::NotSaved`] from a failed write until the disk works again.
+    /// [`RequestError::NotSaved`] after a failed write, until the disk works again.
     pub fn check_disk(&self) -> Result<(), RequestError> {
         let failure = self.store.write_failure();
         failure.map_or(Ok(()), |why| Err(RequestError::NotSaved(why)))
     }
 
-    /// Returns the address of WeaveDNS; 0.0.0.0 stands for those of the bridge.
+    /// Returns the address of WeaveDNS. 0.0.0.0 means that it answers on all addresses of the bridge.
     #[must_use]
     pub fn dns_address(&self) -> Option<SocketAddrV4> {
         Some(self.dns.as_ref()?.address())
@@ -277,8 +279,8 @@ impl ControlPlane {
 }
 
 impl EndpointsState {
-    /// Claims an IPv4 address. An IPv6 address is only checked not to be one that another address
-    /// implies.
+    /// Claims an IPv4 address. IPv6 addresses aren't allocated, so for those it only checks that the
+    /// address isn't one that weave derives from an IPv4 address.
     pub(crate) async fn claim(
         &self,
         owner: &OwnerId,
@@ -305,8 +307,8 @@ impl EndpointsState {
 }
 
 impl Endpoints {
-    /// Waits for a request for addresses, but at most for `limit`. Runtimes show nothing while they
-    /// wait, so a request that only another host could answer fails earlier.
+    /// Waits at most `limit` for an address request. If the request depends on an unreachable host, it
+    /// fails sooner, because container runtimes give the user no feedback while they wait.
     ///
     /// # Errors
     /// The error of the request, or [`Error::NoAddress`].

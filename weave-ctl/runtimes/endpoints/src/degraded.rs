@@ -1,4 +1,4 @@
-//! Names the containers that [lack a feature](weave_process::problems), for the report.
+//! Lists the containers that are [missing a feature](weave_process::problems), for the status report.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ pub(crate) const FORMER_ADDRESS: ContainerFeature = ContainerFeature {
     advice: "add another one with 'weave attach ADDRESS CONTAINER'",
 };
 
-/// Returns the outcome of a step with these failures.
+/// Combines a step's failures into one result, which is `Ok` if there were none.
 pub(crate) fn outcome(failures: &[String]) -> Result<(), String> {
     if failures.is_empty() {
         Ok(())
@@ -31,7 +31,8 @@ pub(crate) fn outcome(failures: &[String]) -> Result<(), String> {
 }
 
 impl Endpoints {
-    /// Returns one notice for all containers that lack the same feature for the same reason.
+    /// Returns one notice for each group of containers that are missing the same feature for the same
+    /// reason.
     pub async fn degraded(&self, problems: &[Problem]) -> Vec<Notice> {
         if !problems
             .iter()
@@ -71,7 +72,8 @@ impl Endpoints {
         notices.collect()
     }
 
-    /// Returns the name of the container behind a port of any kind, or else that of the port.
+    /// Returns the name of the container behind a port of any kind, or the port's own name if the
+    /// container is unknown.
     fn name_behind(&self, port: &Link, links: &[Link]) -> String {
         let ports: Vec<_> = links
             .iter()

@@ -20,7 +20,7 @@ pub enum Error {
     /// The allocator, network policy or the disk has refused.
     #[error(transparent)]
     Control(#[from] RequestError),
-    /// One of the wanted addresses cannot be had.
+    /// One of the requested addresses could not be obtained.
     #[error("{source}")]
     Address {
         /// Position among the wanted addresses.
@@ -37,7 +37,7 @@ pub enum Error {
     /// A given address, subnet or MTU cannot work.
     #[error(transparent)]
     Unusable(#[from] weave_types::usable::UnusableValue),
-    /// An image has chosen an address that this user has.
+    /// An image has requested an address that is already in use. The field says who uses it.
     #[error(
         "the image asks for an address that {0} has: choose another one with '-e WEAVE_CIDR=…'"
     )]
@@ -50,7 +50,7 @@ pub enum Error {
     /// No network has this name.
     #[error("there is no network {0}: create it with 'weave network create {0}'")]
     NoNetwork(NetworkName),
-    /// An address would put a container on a network that nobody has chosen for it.
+    /// An address would put a container on a different network than the one chosen for it.
     #[error(
         "{ip} is on the network {found}, not on {meant}: choose another address or subnet; see 'weave network ls'"
     )]
@@ -72,7 +72,7 @@ pub enum Error {
         waited: Duration,
         /// Cause and remedy.
         reason: String,
-        /// Whether the cause ends when another host connects.
+        /// Whether the request could succeed once another host connects.
         needs_peer: bool,
     },
     /// The labels break a rule of network policy, which the text names.
@@ -84,7 +84,7 @@ pub enum Error {
     /// The label of a container allows invalid source addresses.
     #[error("label weave.allow-source: {0}")]
     Sources(#[from] weave_types::sources::InvalidSources),
-    /// A container has the most names that `dns-add` can give.
+    /// A container has reached the limit on names added with `dns-add`.
     #[error("{0} has too many added names: remove some with 'weave dns-remove'")]
     TooManyNames(String),
     /// The command has given labels to a container that gets them from elsewhere.
@@ -97,7 +97,7 @@ pub enum Error {
         "the interface of {0} belongs to its runtime: use 'docker network disconnect' or 'podman network disconnect'"
     )]
     OwnedByRuntime(String),
-    /// A name stands for these containers.
+    /// A name matches several containers, which are listed.
     #[error("{0} stands for several containers; give one of these: {list}", list = .1.join(", "))]
     Ambiguous(String, Vec<String>),
     /// The container has no hosts file to rewrite.
@@ -157,7 +157,7 @@ impl Error {
         self.cause() == Some(&RequestError::Cancelled)
     }
 
-    /// Returns whether the daemon has ended during the request, so that the next one can be asked.
+    /// Returns whether the daemon stopped during the request, so the caller can retry with the next daemon.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
         self.cause() == Some(&RequestError::Stopping)

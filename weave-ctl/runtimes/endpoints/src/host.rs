@@ -1,5 +1,5 @@
-//! The host's own addresses on the network, which are those of the bridge (control.md 7.4).
-//! Commands, CNI and Kubernetes all get them here.
+//! The host's own addresses on the weave network, which are assigned to the bridge (control.md 7.4).
+//! Commands, CNI and Kubernetes all obtain them through this module.
 //!
 //! An address may have several uses: as a service address, as a gateway, or for `weave expose`. It
 //! stays on the bridge until its last use is removed.
@@ -62,13 +62,13 @@ fn use_of(purpose: AddressUse) -> Use {
     }
 }
 
-/// Returns whether a list has an address, with any prefix length.
+/// Returns whether `list` contains the IP address of `address`, ignoring prefix lengths.
 fn has(list: &[IpNetwork], address: IpNetwork) -> bool {
     list.iter().any(|listed| listed.ip() == address.ip())
 }
 
 impl Endpoints {
-    /// Gives this host addresses. Waits for each one at most for `limit`; see [`Self::within`].
+    /// Assigns addresses to this host. Waits at most `limit` for each one; see [`Self::within`].
     ///
     /// # Errors
     /// If an address or the name is unusable or taken, or the kernel or the disk refuses. Nothing has changed then. If only
@@ -125,7 +125,8 @@ impl Endpoints {
 
         for wanted in &request.wanted {
             taken.push(match wanted {
-                // Weave Net's route `/expose` adds addresses that the allocator might refuse.
+                // Don't claim an address that the bridge already has. Weave Net's `/expose` route may have added
+                // one that the allocator would refuse.
                 Wanted::Exact(address)
                     if request.purpose != AddressUse::Expose && exposed.contains(address) =>
                 {
@@ -198,7 +199,7 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Takes addresses from this host, as far as they have no other use.
+    /// Removes one use from addresses of this host, and releases the addresses that have no use left.
     ///
     /// # Errors
     /// If a network is unknown, or the kernel or the disk refuses.
@@ -213,7 +214,8 @@ impl Endpoints {
         }
 
         let gateways = control.host.gateways();
-        // An address is removed with its prefix length on the bridge, whatever the request says.
+        // Remove each address with the prefix length that it has on the bridge, even if the request gives
+        // a different one.
         let mut exposed = self.addresses_of_bridge().await?;
         exposed.retain(|found| has(&addresses, *found));
         if !exposed.is_empty() {
@@ -231,7 +233,8 @@ impl Endpoints {
                     .await?;
             }
 
-            // Containers go on sending to their gateway, so no other container may get its address.
+            // Keep a gateway address allocated. Containers continue to send to it, so it must not be given to
+            // another container.
             if !has(&gateways, address) {
                 self.release_host_address(address).await?;
             }
@@ -244,7 +247,7 @@ impl Endpoints {
         let node = &self.control().node;
         let subnets = match wanted {
             Wanted::Exact(address) => {
-                // Other unusable addresses may be left from Weave Net, and can be removed.
+                // Validate only loosely, so that otherwise unusable addresses left by Weave Net can be removed.
                 usable::server(address.ip())?;
                 return Ok(vec![*address]);
             }

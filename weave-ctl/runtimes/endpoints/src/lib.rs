@@ -9,9 +9,9 @@
 //! An interface is *attached* while the port in its record exists, and *missing* when the port is
 //! gone. A missing interface is restored if its network namespace still exists. Otherwise its
 //! addresses and names are released after a grace period, and its record is removed, or stays
-//! without a port as *stopped* if Docker may start the container again. Only the holder of a
-//! record's [`EndpointSlot`] changes it, and [`Endpoints::lock`] waits until the interfaces that
-//! existed at the start have been adopted.
+//! without a port as *stopped* if Docker may start the container again. Changing a record requires
+//! its [`EndpointSlot`], and [`Endpoints::lock`] waits until the interfaces that existed at startup
+//! have been adopted.
 //!
 //! # Life cycle
 //!
@@ -23,8 +23,7 @@
 //! | collect | `collect.rs` | restores an interface whose namespace still exists; otherwise releases its addresses and names after 30 s |
 //! | remember | `past.rs` | keeps the address of an ended container for its successor, and the user's choices for its next run |
 //!
-//! Requests for one interface wait for each other; all others run at the same time. `ControlPlane`
-//! holds the handles of the node and the host.
+//! Requests for the same interface run one at a time; all others run concurrently.
 
 mod adopt;
 mod attach;
@@ -87,7 +86,7 @@ pub struct EndpointSettings {
     pub follows_docker: bool,
 }
 
-/// Returns a container's name in `domain`, in which it may be already.
+/// Appends `domain` to a container's name, unless the name already ends with it.
 #[must_use]
 pub fn qualify(name: &str, domain: &str) -> String {
     if weave_types::hostname::strip_domain(name, domain).is_some() {
@@ -106,19 +105,19 @@ struct EndpointsState {
     nl: Netlink,
     deleter: InterfaceDeleter,
     control: ControlPlane,
-    /// Records by [`Record::key`]. Only the holder of a key's [`EndpointSlot`] changes its record.
+    /// Records by [`Record::key`]. Changing a record requires the [`EndpointSlot`] for its key.
     records: Mutex<BTreeMap<String, Record>>,
     /// Interfaces whose containers have ended, by their keys.
     past: Mutex<BTreeMap<String, past::PastInterface>>,
     /// Locks of the keys that are in use.
     locks: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
-    /// Whether the interfaces that existed at the start have their records.
+    /// Becomes true once all interfaces that existed at startup have records.
     is_adopted: watch::Sender<bool>,
     port_vanished: Notify,
 }
 
-/// Exclusive right to change the interface with one key. A runtime that gives up on a request sends
-/// the next one while the first still runs.
+/// Lock on the interface with one key, which is required to change it. It serializes requests, because
+/// a runtime that times out may send its next request while the first is still running.
 pub struct EndpointSlot {
     state: Arc<EndpointsState>,
     key: String,
@@ -226,8 +225,8 @@ impl Endpoints {
     pub fn port_vanished(&self, name: &str) {
         for record in self.0.select(|record| record.port == name) {
             self.0.port_vanished.notify_one();
-            // The allocator may release the address at any moment. A request that holds the lock
-            // deletes the port itself.
+            // Remember the address for a successor now, because the allocator may release it at any moment.
+            // If the key is locked, a request is deleting the port itself, so there is nothing to do.
             if let Some(slot) = self.try_lock(record.key()) {
                 let state = Arc::clone(&slot.state);
                 tokio::spawn(async move { state.remember(&record).await });
@@ -237,7 +236,7 @@ impl Endpoints {
 
     /// Waits until the interfaces that existed at the start have their records.
     pub async fn adopted(&self) {
-        // The sender lives as long as `self`.
+        // Waiting cannot fail, because the sender lives as long as `self`.
         let mut is_adopted = self.0.is_adopted.subscribe();
         let _ = is_adopted.wait_for(|is_adopted| *is_adopted).await;
     }
@@ -321,8 +320,8 @@ impl EndpointSlot {
         nl.find_link(&record.port).await
     }
 
-    /// Replaces or removes the record. If the disk fails, the change holds nevertheless, and is
-    /// saved later.
+    /// Replaces or removes the record. If writing to disk fails, the change still takes effect in memory,
+    /// and is saved later.
     async fn store(&self, record: Option<Record>) -> Result<(), RequestError> {
         let before = match record.clone() {
             Some(record) => locked(&self.state.records).insert(self.key.clone(), record),
@@ -347,8 +346,8 @@ impl EndpointSlot {
     }
 }
 
-/// Tells WeaveDNS of an interface that is about to get names, because Docker has yet to describe
-/// its container.
+/// Tells WeaveDNS to expect names for a plugin interface whose container hasn't been inspected in
+/// Docker yet.
 fn await_description(settings: &EndpointSettings, control: &ControlPlane, record: &Record) {
     let is_undescribed = record.runtime == Runtime::Plugin && record.container.id.is_empty();
 

@@ -10,8 +10,8 @@ use weave_netlink::{NetError, Netns};
 
 use crate::Error;
 
-/// Network namespace of a container. Paths, process IDs and inode numbers are all used again, so
-/// none of them alone shows that a namespace is the one that was attached.
+/// Network namespace of a container. The kernel reuses paths, process IDs and inode numbers, so the
+/// namespace is identified by its inode number, cookie and boot ID together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedNamespace {
     /// File that names the namespace.
@@ -21,8 +21,8 @@ pub struct SavedNamespace {
     cookie: u64,
     /// ID of the boot during which the namespace was made.
     boot: String,
-    /// Process that has described the namespace. A command may see a `path` that the daemon does
-    /// not.
+    /// ID of the process that recorded the namespace. A command may see a `path` that the daemon does not,
+    /// so the daemon also tries the path below that process's root.
     #[serde(default)]
     seen_by: u32,
 }
@@ -59,7 +59,8 @@ impl SavedNamespace {
         self.at_path().is_some()
     }
 
-    /// Takes the path of the container that has this namespace. Returns whether there is one.
+    /// Looks for this namespace in `all`, and adopts the path at which it was found. Returns whether it
+    /// was found.
     pub(crate) fn find_among(&mut self, all: &[FoundNamespace]) -> bool {
         let found = all
             .iter()

@@ -1,8 +1,8 @@
 //! Decides on which network a requested address must be. No I/O.
 //!
-//! Membership follows from addresses, and a subnet can pass to another network while a container is
-//! stopped. So a record keeps the names of its networks, and each new address is compared with the
-//! network that was meant. Throughout, `None` stands for the default network.
+//! A container's addresses decide which networks it is on, and a subnet can be reassigned to another
+//! network while the container is stopped. So a record stores the names of its networks, and each new
+//! address is checked against the intended one. Throughout, `None` means the default network.
 
 use std::net::IpAddr;
 
@@ -16,7 +16,7 @@ pub(crate) fn name_at(networks: &Networks, ip: IpAddr) -> Option<&NetworkName> {
     networks.at(ip).map(|entry| &entry.network.name)
 }
 
-/// Checks that an address is on the network that was meant; `None` is the default network.
+/// Checks that an address is on the intended network `meant`; `None` is the default network.
 ///
 /// # Errors
 /// [`Error::OtherNetwork`], which names both.
@@ -43,7 +43,7 @@ fn display_name(name: Option<&NetworkName>) -> String {
 }
 
 impl Wanted {
-    /// Returns the network that the request leads to at present.
+    /// Returns the named network that the request currently resolves to.
     pub(crate) fn network(&self, networks: &Networks) -> Option<NetworkName> {
         match self {
             Self::Exact(address) => name_at(networks, address.ip()).cloned(),
@@ -56,8 +56,8 @@ impl Wanted {
         }
     }
 
-    /// Returns whether the request leads to a named network, or into the pool, where one may later
-    /// be created around the address.
+    /// Returns whether the request resolves to a named network, or lies in the pool for named networks,
+    /// where a future network could include the address.
     pub(crate) fn may_be_named(&self, networks: &Networks) -> bool {
         let is_in_pool = networks
             .pool()
@@ -93,7 +93,7 @@ impl Record {
             .collect()
     }
 
-    /// Returns whether an address no longer leads to the active network that it was given for.
+    /// Returns whether an address is no longer on the active network that it was assigned for.
     pub(crate) fn is_outdated(&self, address: IpNetwork, networks: &Networks) -> bool {
         let Some(entry) = networks.at(address.ip()) else {
             return self.network_of(address).is_some();
@@ -141,6 +141,7 @@ mod tests {
     fn names_subnets_and_addresses_can_lead_to_a_named_network() {
         let networks = table("shop", NetworkStanding::Active);
         let may_be_named = |text: &str| text.parse::<Wanted>().unwrap().may_be_named(&networks);
+
         for text in [
             "network:any",
             "net:10.40.1.0/24",
@@ -150,6 +151,7 @@ mod tests {
         ] {
             assert!(may_be_named(text), "{text}");
         }
+
         for text in [
             "network:weave",
             "net:default",
@@ -167,6 +169,7 @@ mod tests {
         let shop = table("shop", NetworkStanding::Active);
         let mut record = Record::default();
         record.assign(Assigned::given(address));
+
         assert!(!record.is_outdated(address, &Networks::default()));
         assert!(record.is_outdated(address, &shop));
         assert!(check_network(&shop, address.ip(), None).is_err());
@@ -178,6 +181,7 @@ mod tests {
             record.fulfilling(&"network:shop".parse().unwrap()),
             record.addresses
         );
+
         for changed in [
             Networks::default(),
             table("blog", NetworkStanding::Active),

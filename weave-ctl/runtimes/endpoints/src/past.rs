@@ -1,4 +1,4 @@
-//! Records of detached interfaces: the address, for a container that replaces the old one, and the
+//! Remembers detached interfaces: their addresses, for a container that replaces the old one, and the
 //! user's choices, for the next run of the same container (control.md 4.11).
 //!
 //! A container with the same name and namespace counts as the successor of one that has ended, and
@@ -16,24 +16,27 @@ use weave_types::owner::OwnerId;
 use crate::record::is_runtime_id;
 use crate::{Endpoints, EndpointsState, Error, Record, Runtime, UserChoices, locked};
 
-/// Beginning of the keys under which entries are saved among the records.
+/// Key prefix that distinguishes saved entries from the records in the same table.
 pub(crate) const PREFIX: &str = "past:";
-/// Time for which an address waits for a container with the same name.
+/// How long an address stays reserved for a new container with the same name.
 const WAIT_FOR_SUCCESSOR: Duration = Duration::from_secs(600);
-/// Maximum number of entries. Those with choices do not expire, and podman does not tell when it
-/// removes a container.
+/// Maximum number of entries. A limit is needed because entries with user choices never expire, and
+/// podman doesn't report the removal of a container.
 const MAX_ENTRIES: usize = 4096;
-/// Interval and number of checks whether the kernel has removed the port of an ended container.
-const PORT_CHECKS: (Duration, usize) = (Duration::from_millis(50), 40);
+/// Interval between checks of whether the kernel has removed the port of an ended container.
+const PORT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Number of port checks after which the address is assumed to be still in use.
+const MAX_PORT_CHECKS: usize = 40;
 
 /// Interface whose container has ended.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct PastInterface {
-    /// ID, name and namespace of the container.
+    /// ID of the container.
     id: String,
+    /// Name and policy namespace of the container.
     name: (String, String),
-    /// Owner of the addresses, who may still hold them.
+    /// Owner of the addresses in the allocator, which may not have released them yet.
     owner: OwnerId,
     port: String,
     is_of_docker: bool,
@@ -57,7 +60,8 @@ impl PastInterface {
         let container = &record.container;
         let labels = container.labels.as_ref()?;
 
-        // Pods are found through Services, and a container without a name has no successor.
+        // Addresses are kept only for named containers. Pods don't need stable addresses because they are
+        // reached through Services, and an unnamed container has no successor.
         let is_named = labels.pod.is_none()
             && !(record.runtime == Runtime::Cni && container.id.starts_with(&container.name));
         let is_allocated_for_docker =
@@ -77,7 +81,8 @@ impl PastInterface {
             .chain(oldest)
             .collect();
 
-        // The records of the other runtimes stay as long as their containers.
+        // Keep the user's choices only for plugin and CNI interfaces. Other records last as long as their
+        // containers, so they still contain the choices.
         let keeps_choices = record.runtime.owns_interface() && is_runtime_id(&container.id);
         let chosen = keeps_choices.then_some(&record.chosen);
 
@@ -93,8 +98,8 @@ impl PastInterface {
         })
     }
 
-    /// Returns the time for which the addresses still wait; zero also after a large step of the
-    /// clock.
+    /// Returns how much longer the addresses stay reserved. A large jump of the clock in either direction
+    /// ends the reservation.
     fn time_left(&self) -> Duration {
         WAIT_FOR_SUCCESSOR.saturating_sub(Duration::from_millis(now().abs_diff(self.ended)))
     }
@@ -117,8 +122,8 @@ impl PastInterface {
 }
 
 impl EndpointsState {
-    /// Saves an entry, or removes it. Nobody waits for the disk, as a lost entry costs only an
-    /// address or a choice.
+    /// Saves an entry, or removes it. Doesn't wait for the disk, since losing an entry only costs a stable
+    /// address or a user's choice.
     async fn save_past(&self, key: &str, entry: Option<PastInterface>) {
         let value = entry.and_then(|entry| serde_json::to_value(entry).ok());
         let key = weave_store::attached_key(&format!("{PREFIX}{key}"));
@@ -130,12 +135,12 @@ impl EndpointsState {
 
     async fn spare(&self, entry: &PastInterface) {
         for cidr in &entry.addresses {
-            // Without address allocation there is nothing to spare.
+            // This fails if address allocation is off, in which case there is nothing to reserve.
             let _ = self.control.node.spare(cidr.addr, entry.time_left()).await;
         }
     }
 
-    /// Tells the allocator of the entries that an earlier daemon has saved.
+    /// Asks the allocator to reserve the addresses in the entries that an earlier daemon saved.
     pub(crate) async fn spare_all(&self) {
         let all: Vec<_> = locked(&self.past).values().cloned().collect();
         for entry in &all {
@@ -143,7 +148,7 @@ impl EndpointsState {
         }
     }
 
-    /// Makes the entry of an interface whose container has ended, unless it has one.
+    /// Creates an entry for an interface whose container has ended, unless one already exists.
     pub(crate) async fn remember(&self, record: &Record) {
         let Some(entry) =
             PastInterface::of(record).filter(|entry| entry.is_useful() && !entry.port.is_empty())
@@ -215,8 +220,8 @@ impl EndpointsState {
         .await;
     }
 
-    /// Takes one added name, or all, from a stopped container that has this name or ID. Returns
-    /// whether there is one.
+    /// Removes one name that `dns-add` added, or all of them, from the stopped container with this name or
+    /// ID. Returns whether such a container is known.
     pub(crate) async fn remove_past_names(&self, container: &str, name: Option<&str>) -> bool {
         let is_meant = |entry: &PastInterface| entry.name.0 == container || entry.id == container;
         let is_known = locked(&self.past).values().any(is_meant);
@@ -253,7 +258,8 @@ impl EndpointsState {
             .unwrap_or_default()
     }
 
-    /// Removes from the entries what an attached interface has taken over, or has no use for.
+    /// Updates the entries of an attached container's predecessors: drops their addresses in its subnets,
+    /// and the user's choices if it is the same container.
     pub(crate) async fn succeed(&self, record: &Record) {
         let Some(labels) = &record.container.labels else {
             return;
@@ -279,7 +285,7 @@ impl EndpointsState {
 }
 
 impl Endpoints {
-    /// Returns the names of the containers whose addresses in a subnet wait for successors.
+    /// Returns the names of the ended containers whose addresses in `subnet` are reserved for a successor.
     #[must_use]
     pub fn awaited_names(&self, subnet: Cidr) -> BTreeSet<String> {
         locked(&self.0.past)
@@ -289,8 +295,9 @@ impl Endpoints {
             .collect()
     }
 
-    /// Returns the addresses in `subnet` of the container that this one replaces, its own first,
-    /// and takes them from that container. Another one may have been given them since.
+    /// Returns the addresses in `subnet` of the container that `workload` replaces, starting with that
+    /// container's own address, which is released from its old owner. The addresses may have been given
+    /// to another container since.
     ///
     /// # Errors
     /// If the kernel or the disk fails.
@@ -324,12 +331,13 @@ impl Endpoints {
         let all = entry.addresses_in(subnet);
         let PastInterface { owner, port, .. } = entry;
 
-        // An owner that is locked is being attached again, or is the one who asks.
+        // If the old owner is locked, it is being attached again or is the caller itself. Don't release its
+        // address then.
         let Some(slot) = self.try_lock(&owner) else {
             return Ok(all);
         };
 
-        for _ in 0..PORT_CHECKS.1 {
+        for _ in 0..MAX_PORT_CHECKS {
             let exists = !port.is_empty() && state.nl.find_link(&port).await?.is_some();
             let has_it = slot
                 .record()
@@ -340,7 +348,7 @@ impl Endpoints {
                 return Ok(all);
             }
 
-            tokio::time::sleep(PORT_CHECKS.0).await;
+            tokio::time::sleep(PORT_CHECK_INTERVAL).await;
         }
 
         // Another container shares the network namespace, and still uses the address.

@@ -30,7 +30,7 @@ use weave_types::sources::Sources;
 use crate::control::AddressLifetime;
 use crate::{ContainerFiles, Error, SavedNamespace};
 
-/// Shortest beginning of an ID that counts as a name of its container.
+/// Minimum length of an ID prefix that is accepted as a name of its container.
 const SHORT_ID: usize = 12;
 
 /// Saved description of an interface: enough to make it again, and to find it by its container's name.
@@ -77,8 +77,8 @@ pub struct Record {
 pub struct UserChoices {
     /// Value of `--allow-source`, which overrides the label.
     pub sources: Option<Sources>,
-    /// Names of `weave dns-add`, each with its addresses: one that is given by itself, those of the container in a subnet,
-    /// or all of the container.
+    /// Names added with `weave dns-add`. Each comes with the addresses that it resolves to: a single
+    /// address, the container's addresses in a subnet, or all of its addresses for `None`.
     pub names: BTreeSet<(String, Option<IpNetwork>)>,
 }
 
@@ -117,7 +117,7 @@ impl Runtime {
         }
     }
 
-    /// Returns whether the runtime knows the interface, and so is the only one that may add or remove addresses.
+    /// Returns whether the runtime manages the interface, so that only it may add or remove addresses.
     #[must_use]
     pub fn owns_interface(self) -> bool {
         matches!(self, Self::Plugin | Self::Cni)
@@ -128,9 +128,10 @@ impl Runtime {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EndpointContainer {
-    /// ID in the runtime, or `netns:NAME`; empty until Docker has told whose interface it has asked the plugin for.
+    /// ID in the runtime, or `netns:NAME`. For an interface of Docker's plugin, it is empty until the daemon
+    /// learns which container the interface belongs to.
     pub id: String,
-    /// Name that its user knows.
+    /// Name by which the user knows the container.
     pub name: String,
     /// Further names that commands accept, such as the Compose service.
     pub aliases: Vec<String>,
@@ -142,12 +143,14 @@ pub struct EndpointContainer {
     pub limits: Option<BandwidthLimits>,
     /// Additional source addresses that the container's label allows.
     pub sources: Sources,
-    /// Whether the user has chosen the address that Docker's plugin is told.
+    /// Whether the address that Docker gave the plugin was chosen by the user.
     pub has_fixed_address: bool,
-    /// Whether Docker's network has so few addresses that the container must not keep its predecessor's.
+    /// Whether the Docker network has so few addresses that the container must not also take its
+    /// predecessor's address.
     #[serde(skip)]
     pub has_small_pool: bool,
-    /// Whether the user has chosen a MAC address. Docker's IPAM driver is told one in any case.
+    /// Whether the user chose the MAC address. Its presence doesn't show that, because Docker always passes
+    /// one to the IPAM driver.
     pub has_chosen_mac: bool,
     /// Names for WeaveDNS.
     pub dns_names: Vec<String>,
@@ -196,7 +199,7 @@ pub struct Options {
 }
 
 impl EndpointContainer {
-    /// Returns whether a user may mean this container by `name`.
+    /// Returns whether `name` is this container's name, alias, ID or a long enough prefix of its ID.
     #[must_use]
     pub fn is_called(&self, name: &str) -> bool {
         let is_id = name.len() >= SHORT_ID && is_runtime_id(&self.id) && self.id.starts_with(name);
@@ -223,7 +226,7 @@ impl EndpointContainer {
         both.is_some_and(|(own, other)| own.is(other))
     }
 
-    /// Sets the labels. Those with the keys `inherited` may come from the container's image.
+    /// Sets the labels. `inherited` lists the keys whose values may come from the container's image.
     ///
     /// # Errors
     /// If network policy cannot use them.
@@ -249,7 +252,7 @@ pub(crate) fn is_runtime_id(id: &str) -> bool {
     id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Returns what the alias of a port says about its container.
+/// Returns the container's identity, which is stored in the interface alias of its port.
 pub(crate) fn identity(port: &Link) -> Option<PortIdentity> {
     port.identity()
 }
@@ -261,7 +264,7 @@ impl Record {
         self.port.is_empty() || (self.runtime.follows_docker() && self.container.is_lost())
     }
 
-    /// Describes the first interface for a running container, of which only the namespace is known.
+    /// Describes the first interface for a running container that is known only by its namespace.
     ///
     /// # Errors
     /// If the namespace cannot be entered.
@@ -290,7 +293,8 @@ impl Record {
         Ok(record)
     }
 
-    /// Returns the key of the record. It is the owner, except for Docker's plugin, which is not told one.
+    /// Returns the key of the record, which is normally its owner. Docker doesn't tell its plugin who the
+    /// owner is, so plugin records use the port's name.
     #[must_use]
     pub fn key(&self) -> &str {
         match self.runtime {
@@ -333,13 +337,14 @@ impl Record {
     /// Returns whether a link is the port of this record, and not a later one with its name.
     #[must_use]
     pub fn has(&self, port: &Link) -> bool {
-        // Whatever a record says, weave never takes another program's interface for its own.
+        // Check the name's prefix too, so that no record can make weave treat another program's interface
+        // as its own.
         is_port(&port.name)
             && port.name == self.port
             && identity(port).is_none_or(|found| Some(found.mac) == self.interface.mac)
     }
 
-    /// Returns whether a link is the port of this record under a name that weave has not given.
+    /// Returns whether a link is this record's port after another program has renamed it.
     pub(crate) fn had_as_port(&self, link: &Link) -> bool {
         !is_port(&link.name)
             && identity(link).is_some_and(|found| Some(found.mac) == self.interface.mac)
@@ -356,14 +361,14 @@ impl Record {
         }
     }
 
-    /// Returns the addresses that have the container's names.
+    /// Returns the addresses that get the container's DNS names, which excludes inherited addresses.
     pub(crate) fn named_addresses(&self) -> impl Iterator<Item = &Assigned> {
         self.addresses
             .iter()
             .filter(|own| !self.inherited.contains(&own.cidr))
     }
 
-    /// Returns the addresses that an entry of [`UserChoices::names`] stands for.
+    /// Returns the addresses that an entry of [`UserChoices::names`] resolves to.
     pub(crate) fn addresses_at(&self, place: Option<IpNetwork>) -> Vec<IpAddr> {
         let own = self.named_addresses().map(|own| own.cidr.ip());
         match place {
@@ -373,7 +378,8 @@ impl Record {
         }
     }
 
-    /// Returns the names that the container has on named networks without asking for them, as it would on a bridge.
+    /// Returns the names that the container gets automatically on named networks, as it would on a Docker
+    /// bridge network.
     pub(crate) fn implicit_names(&self) -> Vec<&str> {
         let container = &self.container;
         if !self.options.dns || !is_runtime_id(&container.id) {
@@ -383,7 +389,7 @@ impl Record {
         let mut names = vec![container.name.as_str()];
         names.extend(container.id.get(..SHORT_ID));
 
-        // The other runtimes tell the aliases for each network.
+        // Other runtimes report the aliases for each network separately, so don't add them here.
         if self.runtime.follows_docker() {
             names.push(&container.files.hostname);
             names.extend(container.aliases.iter().map(String::as_str));
@@ -427,6 +433,7 @@ mod tests {
             "multicast_route": true, "dns": true, "rewrite_hosts": false, "add_hosts": ["db:10.0.0.7"],
             "bandwidth": {"ingress": {"rate": 8000, "burst": 0}, "egress": {"rate": 8000, "burst": 0}},
         });
+
         let record = Record::from_saved("abc", saved).unwrap();
         assert_eq!(
             (record.key(), record.runtime, record.port.as_str()),
@@ -434,6 +441,7 @@ mod tests {
         );
         assert_eq!(record.networks(), ["10.32.0.1/12".parse().unwrap()]);
         assert_eq!(record.limits().to_string(), "rate=8kbit");
+
         let again = Record::from_saved("abc", serde_json::to_value(&record).unwrap());
         assert_eq!(again.unwrap(), record);
     }
@@ -446,6 +454,7 @@ mod tests {
             aliases: vec!["web".to_owned()],
             ..EndpointContainer::default()
         };
+
         for (name, is_called) in [
             ("shop-web-1", true),
             ("web", true),

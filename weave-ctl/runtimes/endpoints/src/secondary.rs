@@ -1,4 +1,5 @@
-//! Beginning and end of a container's [secondary ports](weave_container_net::secondary).
+//! Adopts and releases a container's [secondary ports](weave_container_net::secondary): the host ends of
+//! interfaces that other programs gave it, such as Docker's `eth0`.
 
 use weave_container_net::{container_guard, secondary};
 use weave_host_net::bridge;
@@ -36,8 +37,8 @@ impl Endpoints {
 }
 
 impl EndpointContainer {
-    /// Returns whether this is a sandbox of a runtime. Such a container keeps its labels, and so
-    /// its restriction, for life.
+    /// Returns whether this is a runtime's container with the label `weave.egress`. Its labels cannot change,
+    /// so its restriction lasts for its whole life.
     pub(crate) fn is_permanent_sandbox(&self) -> bool {
         let has_label = self
             .labels
@@ -49,7 +50,7 @@ impl EndpointContainer {
 }
 
 impl EndpointsState {
-    /// Ends the rules of a container that a command has detached, unless it has another weave
+    /// Removes the policy rules of a container that a command has detached, unless it has another weave
     /// interface.
     pub(crate) async fn lift_restriction(
         &self,
@@ -83,10 +84,11 @@ impl EndpointsState {
         Ok(())
     }
 
-    /// Removes the guard of a container that has just been attached again, if its rules have been
-    /// deleted meanwhile.
+    /// Removes the guard (weave's nftables table inside the container) after a container is attached again,
+    /// if its policy rules were deleted in the meantime.
     pub(crate) async fn remove_stale_guard(&self, record: &Record, ns: &Netns) {
-        // A new rule is in force before its guard is written, so the guard is looked for first.
+        // Check for the guard before checking the rules. A new rule is enforced before its guard is written,
+        // so this order never removes the guard of a rule that was just added.
         if !container_guard::exists(ns).await {
             return;
         }
@@ -105,9 +107,9 @@ impl EndpointsState {
         }
     }
 
-    /// Releases the secondary ports of containers that are detached, and have had no rules. One
-    /// that has only lost its weave interface still has its record. `links` are all devices of the
-    /// host.
+    /// Releases the secondary ports of containers that are detached and were never restricted by rules. A
+    /// container that has merely lost its weave interface still has a record, and is skipped. `links` lists
+    /// all devices of the host.
     pub(crate) async fn release_secondary_ports(&self, links: &[Link]) -> Result<(), Error> {
         for port in secondary::orphans(links) {
             if !port.has_mark(DeviceMark::Restricted) && !self.has_record_for(port).await? {
@@ -123,8 +125,8 @@ impl EndpointsState {
 
     async fn has_record_for(&self, port: &Link) -> Result<bool, NetError> {
         for record in self.select(|record| !record.port.is_empty()) {
-            // Docker moves the interfaces of a starting container one by one, and describes it only
-            // afterwards.
+            // A record without a namespace may belong to a starting container: Docker moves interfaces in one at
+            // a time, and reports the container only afterwards. Count it if its interface hasn't moved yet.
             let is_possible = match &record.container.namespace {
                 None => self
                     .nl

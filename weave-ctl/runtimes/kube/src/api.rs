@@ -57,14 +57,15 @@ impl KubeApi {
     /// sent yet.
     ///
     /// # Errors
-    /// If there is neither.
+    /// If neither a service account nor a valid `KUBECONFIG` is available.
     pub async fn new() -> Result<Self> {
         let mut config = kube::Config::infer().await.ok().context(
             "cannot find the API server of Kubernetes: run this command in a pod with a service account, as \
              contrib/kubernetes/weave.yaml does, or set KUBECONFIG to a valid file",
         )?;
 
-        // A connection that was opened before kube-proxy had installed its rules never succeeds.
+        // Time out quickly and retry, because a connection attempt that began before kube-proxy installed its
+        // rules never succeeds.
         config.connect_timeout = Some(Duration::from_secs(3));
         Ok(Self(config.try_into()?))
     }
@@ -97,8 +98,8 @@ impl KubeApi {
         }
     }
 
-    /// Returns whether the API server says that it has finished its start, and so knows all custom
-    /// kinds.
+    /// Returns whether the API server reports that it is ready, which implies that it knows all custom
+    /// resource kinds.
     pub(crate) async fn has_started(&self) -> bool {
         let Ok(request) = Request::new("").get("readyz", &GetParams::default()) else {
             return false;
@@ -126,7 +127,8 @@ impl KubeApi {
     /// was read.
     pub(crate) async fn save(&self, list: &PeerList) -> Result<PeerList> {
         match self.put(&self.config_maps(), &list.config_map()).await {
-            // Only the manifest of Weave Net lets a node create it.
+            // weave's manifest creates the ConfigMap and doesn't allow nodes to, so a missing one ends up here.
+            // Only Weave Net's manifest grants that permission.
             Err(error) if status(&error) == Some(FORBIDDEN) => bail!(
                 "cannot write the ConfigMap {CONFIG_MAP} ({}): apply weave's manifest or chart again",
                 cause(&error)
@@ -135,7 +137,7 @@ impl KubeApi {
         }
     }
 
-    /// Creates an object at `path`, or replaces the version that it was read as.
+    /// Creates an object at `path`. If the object has a resource version, replaces that version instead.
     pub(crate) async fn put(&self, path: &str, object: &Value) -> Result<Value> {
         let all = Request::new(path);
         let params = PostParams::default();
@@ -172,7 +174,8 @@ impl KubeApi {
         Ok(None)
     }
 
-    /// Creates an Event of type `Warning`. `id` is that of a finding, such as `path-broken`.
+    /// Creates an Event of type `Warning`. `id` identifies a finding of `weave doctor`, such as
+    /// `path-broken`.
     ///
     /// # Errors
     /// If the API server refuses.
@@ -184,7 +187,8 @@ impl KubeApi {
         text: &str,
     ) -> Result<()> {
         let (namespace, object) = match subject {
-            // As the kubelet does, so that `kubectl describe node` finds the Event.
+            // Use the node's name as its UID, as the kubelet does, so that `kubectl describe node` finds the
+            // Event.
             KubeEventSubject::Node => (
                 "default",
                 json!({"kind": "Node", "name": node, "uid": node}),
@@ -222,7 +226,7 @@ impl KubeApi {
         self.patch_node(node, patch).await
     }
 
-    /// Publishes the peer name and the key of a node, without which the others refuse it.
+    /// Publishes a node's peer name and key in an annotation. Other nodes refuse its connections until then.
     pub(crate) async fn set_identity(&self, node: &str, identity: NodeIdentity) -> Result<()> {
         let patch =
             json!({"metadata": {"annotations": {IDENTITY_ANNOTATION: identity.to_string()}}});
@@ -255,7 +259,7 @@ impl KubeApi {
         self.list_typed(NETWORK_POLICIES, "").await
     }
 
-    /// Returns a stream that yields at first, and whenever a pod of weave's namespace changes on
+    /// Returns a stream that yields once initially, and then whenever a pod in weave's namespace changes on
     /// this node.
     #[must_use]
     pub fn watch_own_pods(&self, node: &str) -> BoxStream<'static, ()> {
@@ -272,7 +276,7 @@ impl KubeApi {
         format!("/api/v1/namespaces/{}/pods", self.0.default_namespace())
     }
 
-    /// As [`Self::list`], for short lists of which all fields are needed.
+    /// Like [`Self::list`], but without paging or pruning, for short lists whose fields are all needed.
     async fn list_typed<T: DeserializeOwned>(&self, path: &str, fields: &str) -> Result<Vec<T>> {
         let request = Request::new(path).list(&ListParams::default().fields(fields))?;
         let response = with_timeout(self.0.request(request)).await?;

@@ -1,4 +1,7 @@
 //! Kubernetes nodes, reduced to what the network needs.
+//!
+//! `ClusterNodes` is kept current from a watch. It tells the daemon which addresses to connect to, and
+//! which peers to admit.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -23,11 +26,12 @@ pub(crate) struct ClusterNodes(BTreeMap<String, NodeSummary>);
 struct NodeSummary {
     /// Address of the node's daemon; `None` if the node has no address yet, or cannot run weave.
     address: Option<IpAddr>,
-    /// Addresses of its bridge as it has recorded them; `None` unless the condition
-    /// `NetworkUnavailable` is false.
+    /// Bridge addresses from the node's annotation; `None` unless its condition `NetworkUnavailable` is
+    /// false.
     network: Option<String>,
     identity: Option<NodeIdentity>,
-    /// All its addresses if it runs Weave Net, which publishes no identity.
+    /// All addresses of the node if it runs Weave Net, which publishes no key and is admitted by address.
+    /// Empty otherwise.
     keyless: Vec<IpAddr>,
 }
 
@@ -56,7 +60,7 @@ impl ClusterNodes {
         self.0.get(name)?.identity
     }
 
-    /// Returns the peers of the cluster, with the `external` ones that are not nodes.
+    /// Returns the peers to admit: all nodes, plus the `external` peers that are not nodes.
     pub(crate) fn members(&self, external: &[IpNetwork]) -> NodeList {
         let keyless = self
             .0
@@ -85,7 +89,7 @@ impl ClusterNodes {
     }
 }
 
-/// Returns the items of one type in a list of a node's status.
+/// Returns the items with the type `kind` from the array `list` in a node's status.
 fn status_items<'a>(
     object: &'a Value,
     list: &'static str,
@@ -159,23 +163,29 @@ pub(crate) mod tests {
         json!({"metadata": {"name": name}, "status": {"addresses": addresses.collect::<Value>()}})
     }
 
+    /// Returns the node `nN` with the address 192.0.2.N.
+    fn numbered_node(n: u8) -> Value {
+        node(&format!("n{n}"), &[("InternalIP", &format!("192.0.2.{n}"))])
+    }
+
     /// Returns the nodes `nN` with the addresses 192.0.2.N.
     pub(crate) fn nodes(numbers: &[u8]) -> ClusterNodes {
-        let one = |n| node(&format!("n{n}"), &[("InternalIP", &format!("192.0.2.{n}"))]);
-        ClusterNodes::new(&numbers.iter().map(one).collect::<Vec<_>>())
+        let objects: Vec<Value> = numbers.iter().copied().map(numbered_node).collect();
+        ClusterNodes::new(&objects)
     }
 
     #[test]
     fn only_nodes_with_weave_net_are_recognised_by_their_address() {
         let identity = format!("02:00:00:00:00:01 {}", "ab".repeat(32));
-        let mut objects =
-            [1, 2, 3].map(|n| node(&format!("n{n}"), &[("InternalIP", &format!("192.0.2.{n}"))]));
+        let mut objects = [1, 2, 3].map(numbered_node);
         for object in &mut objects[..2] {
             object["status"]["conditions"] =
                 json!([{"type": "NetworkUnavailable", "reason": WEAVE_IS_UP}]);
         }
         objects[0]["metadata"]["annotations"] = json!({IDENTITY_ANNOTATION: identity});
+
         let members = ClusterNodes::new(&objects).members(&[]);
+
         assert!(
             members
                 .identities
@@ -210,6 +220,7 @@ pub(crate) mod tests {
             node("c", &[(internal, "fd00::4")]),
             json!({"metadata": {"name": "new"}}),
         ]);
+
         assert_eq!(nodes.peers_of("own"), ["10.0.0.2", "192.0.2.3", "fd00::4"]);
         assert!(nodes.contains("new"));
     }

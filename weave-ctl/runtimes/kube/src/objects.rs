@@ -1,7 +1,7 @@
 //! Kubernetes objects, with the fields that a migration from or to Weave Net reads.
 //!
-//! Types with a field `other` keep everything else there, so that they can be changed and written
-//! back without a loss, whatever the version of Kubernetes.
+//! Types with a field `other` store all unknown fields there, so that objects can be changed and written
+//! back without losing anything, whatever the version of Kubernetes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ use weave_policy::Direction;
 
 /// Name of the DaemonSet, which weave shares with Weave Net.
 pub const DAEMON_SET: &str = "weave-net";
-/// Name of the container with the daemon, in the pods of both.
+/// Name of the container with the daemon, in the pods of both weave and Weave Net.
 pub const DAEMON_CONTAINER: &str = "weave";
 /// Name of the container with Weave Net's policy controller.
 pub const NPC_CONTAINER: &str = "weave-npc";
@@ -24,7 +24,8 @@ pub const INIT_CONTAINER: &str = "weave-init";
 /// Program that weave's containers run.
 const PROGRAM: &str = "weave-ctl";
 
-/// Suffixes of a quantity with their values, as far as they make sense for a rate.
+/// Suffixes of a Kubernetes quantity with their multipliers, limited to those that make sense for a
+/// rate.
 const QUANTITY_SUFFIXES: [(&str, u64); 10] = [
     ("k", 1_000),
     ("M", 1_000_000),
@@ -234,7 +235,7 @@ impl Pod {
         is_ready(&self.status.conditions)
     }
 
-    /// Returns whether the DaemonSet with this name has created the pod, and is not deleting it.
+    /// Returns whether the DaemonSet with this name owns the pod, and the pod isn't being deleted.
     #[must_use]
     pub fn belongs_to(&self, daemon_set: &str) -> bool {
         let is_owned = self
@@ -295,8 +296,8 @@ impl PodSpec {
         })
     }
 
-    /// Returns whether a pod of [`DAEMON_SET`] has yet to be migrated. `kubectl apply` can leave
-    /// `weave-npc` beside weave, which cannot start then.
+    /// Returns whether a pod of [`DAEMON_SET`] still has to be migrated. This includes pods in which `kubectl
+    /// apply` has left `weave-npc` beside weave, because weave cannot start in those.
     #[must_use]
     pub fn needs_migration(&self) -> bool {
         self.runs_weave_net() || self.container(NPC_CONTAINER).is_some()
@@ -360,8 +361,8 @@ impl NetworkPolicy {
         rules.filter_map(|rule| rule["ports"].as_array()).flatten()
     }
 
-    /// Returns whether a rule has a port's name instead of a number. `weave-npc` ignores the whole
-    /// policy then.
+    /// Returns whether a rule refers to a port by name instead of by number. `weave-npc` ignores such a
+    /// policy entirely.
     #[must_use]
     pub fn has_named_port(&self) -> bool {
         self.ports().any(|port| port["port"].is_string())
@@ -379,7 +380,7 @@ impl NetworkPolicy {
             return false;
         }
 
-        // The API server accepts no selector that fails to convert.
+        // The conversion shouldn't fail, because the API server rejects invalid selectors.
         let selector = Selector::try_from(self.spec.pod_selector.clone());
         selector.is_ok_and(|selector| selector.matches(&pod.metadata.labels))
     }

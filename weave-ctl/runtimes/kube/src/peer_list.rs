@@ -11,8 +11,8 @@ use crate::nodes::ClusterNodes;
 
 /// Name of the ConfigMap.
 pub(crate) const CONFIG_MAP: &str = "weave-net";
-/// Prefix of the annotations. A lock is named after the peer to remove, and contains the name of
-/// the removing peer.
+/// Prefix of the annotations. A lock is an annotation whose key names the peer being removed, and whose
+/// value names the peer that is removing it.
 const PREFIX: &str = "kube-peers.weave.works/";
 /// Annotation with the list.
 const PEERS: &str = "kube-peers.weave.works/peers";
@@ -96,8 +96,8 @@ impl PeerList {
             .filter(|entry| !nodes.contains(&entry.node))
     }
 
-    /// Adds a peer as the only one of its node: earlier peers of that node lose their node name,
-    /// and a lock on the peer is removed. Returns whether the list has changed.
+    /// Adds a peer as the only peer of its node. Earlier peers of that node become orphans, and any lock on
+    /// the new peer is removed. Returns whether the list has changed.
     pub(crate) fn register(&mut self, own: &PeerListEntry) -> bool {
         let related = self
             .entries
@@ -138,7 +138,7 @@ impl PeerList {
     ) -> Option<PeerListEntry> {
         let members: BTreeSet<&String> = self.members(nodes).map(|entry| &entry.peer).collect();
 
-        // The ring of a minority may be outdated.
+        // Require a majority, because a peer in a minority partition may have an outdated ring.
         let reachable_members = members
             .iter()
             .filter(|peer| reachable.contains(**peer))
@@ -213,8 +213,10 @@ pub(crate) mod tests {
         let mut list = list(&[1, 2, 3]);
         list.lock("p:3", "p:2");
         list.lock("p:2", "p:3");
+
         assert_eq!(reclaimable(&list, &[1, 2], &[1, 2]), None);
         assert_eq!(reclaimable(&list, &[1], &[1]).as_deref(), Some("p:2"));
+
         list.remove("p:2");
         assert!(list.annotations.is_empty());
     }
@@ -233,6 +235,7 @@ pub(crate) mod tests {
             json!({"metadata": {"annotations": {PEERS: text, "other": "x"}}}),
         ));
         list.lock("0a:1b", "p:1");
+
         let written = list.config_map();
         assert_eq!(
             written["metadata"]["annotations"]["kube-peers.weave.works/0a_1b"],

@@ -1,8 +1,8 @@
-//! The Secret in which the nodes share the password of the cluster (control.md 5.6). All nodes
-//! follow it, so a change reaches them at one moment, however long a rollout takes.
+//! The Secret in which the nodes share the cluster's password (control.md 5.6). All nodes watch it, so a
+//! change reaches them at the same time, however long a rollout takes.
 //!
-//! The manifest creates it empty. Nodes may only fill it: whoever can create a Secret can get the
-//! token of another account.
+//! The manifest creates the Secret empty, and nodes may only update it. They must not be allowed to
+//! create Secrets, because that would let them obtain the token of another service account.
 
 use anyhow::Result;
 use futures_util::stream::{BoxStream, StreamExt as _};
@@ -23,21 +23,21 @@ pub const SECRET: &str = "weave-net";
 pub struct ClusterSecret {
     /// Value of the key `password`, which is never empty.
     pub password: Password,
-    /// Whether the key `encrypt` is `true`: the password was given, and also protects the traffic
-    /// of pods.
+    /// Whether the key `encrypt` is `true`. That means that the user supplied the password, and that it also
+    /// protects pod traffic.
     pub encrypts: bool,
 }
 
-/// What a node finds in place of the Secret.
+/// Result of reading the Secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SecretState {
-    /// The manifest does not let weave read it, like that of Weave Net.
+    /// The manifest doesn't allow weave to read the Secret, as is the case with Weave Net's manifest.
     Forbidden,
-    /// It was deleted.
+    /// The Secret was deleted.
     Missing,
-    /// It has no password.
+    /// The Secret exists, but has no password.
     Empty,
-    /// It has this content.
+    /// The Secret contains a password.
     Filled(ClusterSecret),
 }
 
@@ -62,14 +62,15 @@ impl ClusterSecret {
         })
     }
 
-    /// Sets weave's two keys in a Secret. kops and Kubespray keep Weave Net's password in the same
-    /// Secret, under other keys.
+    /// Sets weave's two keys in a Secret and leaves the others, because kops and Kubespray store Weave Net's
+    /// password in the same Secret.
     fn write(&self, object: &mut Value) {
         object["data"]["password"] = json!(ByteString(self.password.as_bytes().to_vec()));
         object["data"]["encrypt"] = json!(ByteString(self.encrypts.to_string().into_bytes()));
     }
 
-    /// Returns a random password of 256 bits, which only authenticates.
+    /// Generates a random 256-bit password, which authenticates peers but doesn't turn on encryption of pod
+    /// traffic.
     pub(crate) fn generate() -> Self {
         let digits = weave_mesh::secrets::fresh::<32>().map(|byte| format!("{byte:02x}"));
         Self {
@@ -84,11 +85,11 @@ impl KubeApi {
         format!("/api/v1/namespaces/{}/secrets", self.0.default_namespace())
     }
 
-    /// Reads [`SECRET`], and changes it if it exists and `update` returns another content. Returns
-    /// its state afterwards.
+    /// Reads [`SECRET`], and updates it if it exists and `update` returns different content. Returns its
+    /// resulting state.
     ///
     /// # Errors
-    /// If the API server does not answer, or another node was faster.
+    /// If the API server does not answer, or another node has changed the Secret concurrently.
     pub async fn share(
         &self,
         update: impl FnOnce(Option<&ClusterSecret>) -> Option<ClusterSecret>,
@@ -111,7 +112,7 @@ impl KubeApi {
         Ok(SecretState::Filled(new))
     }
 
-    /// Returns the state of the Secret with this name, at first and after each change.
+    /// Returns a stream with the initial state of the Secret `name`, and its state after each change.
     #[must_use]
     pub fn watch_secret(&self, name: &str) -> BoxStream<'static, SecretState> {
         let changes = self.watch(WatchedResource {

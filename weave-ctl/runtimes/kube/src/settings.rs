@@ -24,10 +24,9 @@ pub struct KubeSettings {
     pub(crate) peers: Option<Vec<String>>,
     /// Addresses of the peers that are not nodes (`WEAVE_EXTERNAL_PEERS`).
     pub(crate) external_peers: Vec<IpNetwork>,
-    /// Method of the first division of the address range (`IPALLOC_INIT`).
+    /// How the address range is initially divided among the peers (`IPALLOC_INIT`).
     pub(crate) init: Option<String>,
-    /// Whether the traffic of pods is encrypted even if the password was not given
-    /// (`WEAVE_ENCRYPT`).
+    /// Whether to encrypt pod traffic even if the user supplied no password (`WEAVE_ENCRYPT`).
     pub encrypts: Option<bool>,
     /// Name of the Secret from which `WEAVE_PASSWORD` comes (`WEAVE_PASSWORD_SECRET`).
     pub password_secret: Option<String>,
@@ -100,8 +99,8 @@ impl<F: Fn(&str) -> Option<String>> Variables<F> {
             .map(|value| !["0", "false"].contains(&value.trim()))
     }
 
-    /// Returns a switch of Weave Net, which only `0` turns off. A cluster that has
-    /// `EXPECT_NPC=false` therefore enforces its policies.
+    /// Reads a switch the way Weave Net does, where only `0` turns it off. A cluster with `EXPECT_NPC=false`
+    /// therefore still enforces its policies.
     fn is_on(&self, name: &str) -> bool {
         (self.0)(name).is_none_or(|value| value != "0")
     }
@@ -121,7 +120,7 @@ impl<F: Fn(&str) -> Option<String>> Variables<F> {
 
         for (flag, variable, default) in [
             ("ipalloc-range", "IPALLOC_RANGE", None),
-            // Pods of a cluster without IPv6 must not get an IPv6 default route.
+            // IPv6 is off by default, because pods of a cluster without IPv6 must not get an IPv6 default route.
             ("ipalloc-range6", "IPALLOC_RANGE6", Some("none")),
             ("conn-limit", "CONN_LIMIT", None),
             ("metrics-addr", "WEAVE_METRICS_ADDR", Some(METRICS)),
@@ -166,6 +165,7 @@ pub(crate) mod tests {
             ("WEAVE_EXPOSE_IP", "net:default 10.8.0.1/24"),
             ("DB_PREFIX", "/data/weave-net"),
         ]);
+
         assert_eq!(
             given.flags.join(" "),
             "--log-level debug --foreground --kubernetes --no-dns --docker-api= --nickname=n1 --no-masq-local=false \
@@ -173,11 +173,13 @@ pub(crate) mod tests {
         );
         assert_eq!((given.policies, given.expose.len()), (false, 2));
         assert_eq!(given.data_dir.as_deref(), Some("/data"));
+
         let defaults = settings(&[("DB_PREFIX", "/weavedb/weave-net"), ("KUBE_PEERS", " ")]);
         assert_eq!(
             (defaults.policies, defaults.data_dir, defaults.peers),
             (true, None, None)
         );
+
         assert!(KubeSettings::from_lookup(|_| None).is_err());
         assert!(settings(&[("EXPECT_NPC", "false")]).policies);
     }

@@ -1,6 +1,8 @@
-//! Decisions before the daemon of a node starts: its peers, whether its saved data are still valid,
-//! and whether it may create an IPAM ring. These decisions prevent a second ring in a cluster that
-//! is scaled to zero nodes and back.
+//! Decides how the daemon of a node starts: which peers it connects to, whether its saved data is still
+//! valid, and whether it may create an IPAM ring.
+//!
+//! `prepare` returns the answers as a `KubeStartPlan`. They prevent a second ring in a cluster that is
+//! scaled to zero nodes and back.
 
 use std::time::Duration;
 
@@ -45,13 +47,13 @@ pub struct KubeStartPlan {
 /// Origin of the password.
 #[derive(Debug, Clone)]
 pub enum KubePasswordSource {
-    /// Options of `weave launch`. The Secret is left alone.
+    /// The password comes from the options of `weave launch`, and the Secret is left alone.
     Options,
     /// `WEAVE_PASSWORD`, which replaces the password in the Secret.
     Given(Password),
     /// The Secret, which a new cluster fills.
     Secret {
-        /// Content with which this node has last run.
+        /// Content of the Secret when this node last ran.
         saved: Option<ClusterSecret>,
     },
 }
@@ -117,7 +119,8 @@ async fn attempt(
     Ok(KubeStartPlan { shared, ..start })
 }
 
-/// Fills the Secret if that is up to this node, and returns its content.
+/// Writes the password to the Secret if this node is responsible for that, and returns the Secret's
+/// content.
 async fn share_password(
     api: &KubeApi,
     source: &KubePasswordSource,
@@ -140,7 +143,8 @@ async fn share_password(
         KubePasswordSource::Secret { saved } => {
             api.share(|found| match found {
                 None if is_new => Some(ClusterSecret::generate()),
-                // The manifest was deleted and applied again.
+                // Secret and peer list are both empty, so the manifest was deleted and applied again. Restore the
+                // password that this node last used.
                 None if list.is_new() => saved.clone(),
                 _ => None,
             })
@@ -171,13 +175,14 @@ fn decide(
 ) -> KubeStartPlan {
     let own = settings.node.as_str();
 
-    // Running pods keep their addresses in any case; the allocator claims them back if necessary.
+    // A node with running pods never counts as new. They keep their addresses in any case, and the
+    // allocator claims those back if necessary.
     let has_valid_data = local.has_data && list.has_node(own);
     let is_new = !(local.has_pods || has_valid_data);
     let ring_exists = list.members(nodes).any(|entry| entry.node != own);
     if is_new {
-        // Earlier peers of this node are obsolete. If a new ring is to be created, so are all other
-        // peers: a deleted node that returns must discard its old ring.
+        // Earlier peers of this node are obsolete. If this node creates a new ring, all other peers are obsolete
+        // too, so that a deleted node which returns discards its old ring.
         list.make_orphans(|node| node == own || !ring_exists);
     }
 
@@ -193,8 +198,8 @@ fn decide(
     }
 }
 
-/// Returns the option for the initial division of the address range. The quorum of a vote follows
-/// the number of nodes.
+/// Returns the `--ipalloc-init` option, which selects how the address range is first divided. For
+/// `consensus`, the quorum is derived from the number of nodes.
 fn init_flag(settings: &KubeSettings, default_mode: &str) -> String {
     format!(
         "--ipalloc-init={}",
@@ -224,6 +229,7 @@ mod tests {
             &settings(&[]),
             LocalState { has_data, has_pods },
         );
+
         let remaining = (1..9).filter(|n| list.has_node(&format!("n{n}"))).collect();
         (
             start.discard,

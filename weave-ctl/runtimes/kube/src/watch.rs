@@ -2,9 +2,9 @@
 //! continues where it stopped, or with a new list
 //! (<https://kubernetes.io/docs/reference/using-api/api-concepts/#efficient-detection-of-changes>).
 //!
-//! A watch is *unlisted* without a resource version, *positioned* with one, and *streaming* while a
-//! request is open. A broken connection keeps the position, and an error status of the server drops
-//! it. Only a complete list leads out of the unlisted state, so the consumer never applies changes
+//! A `ResourceWatch` starts with a complete list, which gives it a position (a resource version), and then
+//! streams changes from there. After a broken connection it resumes from its position. After an error
+//! status from the server it drops the position and lists again, so the consumer never applies changes
 //! across a gap.
 
 use std::time::Duration;
@@ -40,9 +40,9 @@ pub(crate) struct WatchedResource {
     pub(crate) paths: Vec<String>,
     /// Field selector; empty for all objects.
     pub(crate) fields: String,
-    /// Whether the server may lack the kind, which then has no objects.
+    /// Whether to treat a kind that the server doesn't know as having no objects, instead of as an error.
     pub(crate) optional: bool,
-    /// Whether the same holds if weave may not read them, as with an earlier manifest.
+    /// Whether to also treat the kind as empty if weave isn't allowed to read it, as with an older manifest.
     pub(crate) may_be_forbidden: bool,
 }
 
@@ -78,11 +78,19 @@ impl KubeApi {
 struct ResourceWatch {
     api: KubeApi,
     resource: WatchedResource,
-    /// Path in use and last resource version seen; `None` if a list is needed.
-    position: Option<(String, String)>,
+    /// Where to resume the watch; `None` if a new list is needed.
+    position: Option<WatchPosition>,
     events: Option<BoxStream<'static, kube::Result<WatchEvent<Value>>>>,
     next_request: Instant,
     has_listed: bool,
+}
+
+/// Point from which a watch continues.
+struct WatchPosition {
+    /// Path of the collection, in the API version that the server supports.
+    path: String,
+    /// Last resource version seen.
+    version: String,
 }
 
 /// Moves the position of a watch to the resource version of an object, and returns the object
@@ -116,7 +124,7 @@ impl ResourceWatch {
                 tracing::warn!(error = %cause(&error), %paths, "cannot watch a resource, trying again");
             }
 
-            // The random part keeps all nodes from returning at the same moment.
+            // Add jitter, so that the nodes don't all retry at the same moment.
             sleep(delay.mul_f64(rand::random_range(0.5..1.0))).await;
             delay = MAX_DELAY.min(2 * delay);
         }
@@ -124,7 +132,7 @@ impl ResourceWatch {
 
     async fn step(&mut self) -> Result<Option<WatchChange>> {
         let silent = "the API server does not respond";
-        let Some((path, version)) = &mut self.position else {
+        let Some(WatchPosition { path, version }) = &mut self.position else {
             let objects = self.list().await?;
             self.has_listed = true;
             return Ok(Some(WatchChange::ReplaceAll(objects)));
@@ -177,7 +185,10 @@ impl ResourceWatch {
                         if status(&error) == Some(FORBIDDEN) && self.resource.may_be_forbidden => {}
                     listed => {
                         let (objects, version) = listed?;
-                        self.position = Some((path.clone(), version));
+                        self.position = Some(WatchPosition {
+                            path: path.clone(),
+                            version,
+                        });
                         return Ok(objects);
                     }
                 }
@@ -188,9 +199,9 @@ impl ResourceWatch {
                 "the API server does not know this kind"
             );
 
-            // A starting API server briefly answers 404 for custom kinds. So that no objects are
-            // dropped by mistake, a kind counts as missing only at the second 404, except in the
-            // first list of a server that has started.
+            // A starting API server briefly answers 404 for custom kinds. To avoid dropping objects by mistake,
+            // treat a kind as missing only after a second 404. The very first list needs no second attempt if
+            // the server reports that it is ready.
             if is_confirmed {
                 return Ok(Vec::new());
             }

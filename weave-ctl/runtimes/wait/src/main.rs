@@ -34,8 +34,8 @@ enum WaitCondition {
     Nothing,
 }
 
-/// Entry point without Rust's runtime, which ignores `SIGPIPE` and opens files; the command would
-/// inherit both.
+/// Entry point that bypasses Rust's runtime setup. That setup ignores `SIGPIPE` and may open files, and the
+/// container's command would inherit both.
 #[unsafe(no_mangle)]
 extern "C" fn main(argc: c_int, argv: *const *const c_char) -> c_int {
     let given = usize::try_from(argc).unwrap_or(0);
@@ -89,7 +89,7 @@ fn wait(condition: &WaitCondition) -> Result<(), String> {
 
     signals::exit_on_signals();
 
-    // Subscribes before the first check, so that no change is missed.
+    // Subscribe before the first check, so that no change is missed.
     let network =
         NetworkSubscription::subscribe().map_err(|e| format!("cannot watch the network: {e}"))?;
 

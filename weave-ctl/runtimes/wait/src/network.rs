@@ -133,11 +133,13 @@ fn multicast_route() -> io::Result<bool> {
         };
 
         let mut rest = buffer.get(..got).unwrap_or_default();
-        while let Some((kind, message, after)) = next_message(rest) {
-            rest = after;
-            match i32::from(kind) {
+        while let Some(message) = next_message(rest) {
+            rest = message.rest;
+            match i32::from(message.kind) {
                 libc::NLMSG_DONE | libc::NLMSG_ERROR => return Ok(found),
-                _ if kind == libc::RTM_NEWROUTE => found |= is_multicast_route(message),
+                _ if message.kind == libc::RTM_NEWROUTE => {
+                    found |= is_multicast_route(message.body)
+                }
                 _ => {}
             }
         }
@@ -154,33 +156,46 @@ fn put(to: &mut [u8], at: usize, bytes: &[u8]) {
     }
 }
 
-/// Splits off the first message: returns its type, its body and the remaining bytes.
-fn next_message(bytes: &[u8]) -> Option<(u16, &[u8], &[u8])> {
+/// Netlink message or attribute that was split off the front of a buffer.
+struct NetlinkItem<'a> {
+    kind: u16,
+    body: &'a [u8],
+    /// Bytes that follow the item and its padding.
+    rest: &'a [u8],
+}
+
+/// Splits off the first message.
+fn next_message(bytes: &[u8]) -> Option<NetlinkItem<'_>> {
     let length = u32::from_ne_bytes(bytes.get(..4)?.try_into().ok()?);
     let length = usize::try_from(length).ok()?;
     let kind = u16::from_ne_bytes(bytes.get(4..6)?.try_into().ok()?);
     let body = bytes.get(16..length)?;
+
     let next = length.next_multiple_of(ALIGN).min(bytes.len());
-    Some((kind, body, bytes.get(next..)?))
+    let rest = bytes.get(next..)?;
+    Some(NetlinkItem { kind, body, rest })
 }
 
 fn is_multicast_route(route: &[u8]) -> bool {
     // The attributes follow the 12 bytes of `struct rtmsg`.
     let mut rest = route.get(12..).unwrap_or_default();
-    while let Some((kind, value, after)) = next_attribute(rest) {
-        if kind == libc::RTA_DST && value == MULTICAST {
+    while let Some(attribute) = next_attribute(rest) {
+        if attribute.kind == libc::RTA_DST && attribute.body == MULTICAST {
             return true;
         }
-        rest = after;
+        rest = attribute.rest;
     }
 
     false
 }
 
-fn next_attribute(bytes: &[u8]) -> Option<(u16, &[u8], &[u8])> {
+/// Splits off the first attribute.
+fn next_attribute(bytes: &[u8]) -> Option<NetlinkItem<'_>> {
     let length = usize::from(u16::from_ne_bytes(bytes.get(..2)?.try_into().ok()?));
     let kind = u16::from_ne_bytes(bytes.get(2..4)?.try_into().ok()?);
-    let value = bytes.get(4..length)?;
+    let body = bytes.get(4..length)?;
+
     let next = length.next_multiple_of(ALIGN).min(bytes.len());
-    Some((kind, value, bytes.get(next..)?))
+    let rest = bytes.get(next..)?;
+    Some(NetlinkItem { kind, body, rest })
 }

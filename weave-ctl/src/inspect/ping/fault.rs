@@ -41,7 +41,7 @@ impl PingFaultCause {
     }
 }
 
-/// First thing that fails.
+/// First fault found on a connection: its cause, a description, and the steps that the user can take.
 #[derive(Debug, Serialize)]
 pub(super) struct PingFault {
     pub(super) cause: PingFaultCause,

@@ -1,5 +1,5 @@
-//! Opens the paths that a test needs. In a large cluster, most pairs of hosts have none to
-//! describe.
+//! Opens the paths between hosts that a test needs. In a large cluster, most pairs of hosts have no path
+//! until traffic flows, so there would be nothing to report.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -14,7 +14,7 @@ use crate::Failure;
 use crate::client::DaemonClient;
 use crate::inspect::{TIMEOUT, call, query_cluster};
 
-/// Time that a pair gets to find a direct path.
+/// Time limit for two hosts to find a direct path.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
@@ -22,12 +22,12 @@ fn host<'a>(view: &'a ClusterView, name: &str) -> Option<&'a Host> {
     view.hosts.iter().find(|host| host.name == name)
 }
 
-fn path(view: &ClusterView, [from, to]: [&str; 2]) -> Option<PathKind> {
+fn path(view: &ClusterView, from: &str, to: &str) -> Option<PathKind> {
     Some(view.path(host(view, from)?, &host(view, to)?.peer))
 }
 
-/// Asks a host to open its path to another. Returns `None` unless it does.
-async fn request(client: &DaemonClient, view: &ClusterView, [from, to]: [&str; 2]) -> Option<()> {
+/// Asks the host `from` to open its path to `to`. Returns `None` if it couldn't be asked, or declines.
+async fn request(client: &DaemonClient, view: &ClusterView, from: &str, to: &str) -> Option<()> {
     let request = RunProbe {
         peer: host(view, from)?.peer.clone(),
         probe: Probe {
@@ -49,12 +49,12 @@ pub(super) async fn open_paths(
 ) -> Result<ClusterView, Failure> {
     let host_pairs: BTreeSet<_> = pairs.iter().filter_map(PingPair::hosts).collect();
     let mut opening = Vec::new();
-    for hosts in host_pairs {
-        if path(&view, hosts) == Some(PathKind::Idle)
-            && request(client, &view, hosts).await.is_some()
+    for [from, to] in host_pairs {
+        if path(&view, from, to) == Some(PathKind::Idle)
+            && request(client, &view, from, to).await.is_some()
         {
-            opening.push(hosts);
-            opening.push([hosts[1], hosts[0]]);
+            opening.push([from, to]);
+            opening.push([to, from]);
         }
     }
 
@@ -67,9 +67,9 @@ pub(super) async fn open_paths(
         tokio::time::sleep(POLL_INTERVAL).await;
         let view = query_cluster(client, wanted).await?;
 
-        let are_all_direct = opening.iter().all(|hosts| {
+        let are_all_direct = opening.iter().all(|&[from, to]| {
             matches!(
-                path(&view, *hosts),
+                path(&view, from, to),
                 Some(PathKind::Bypass | PathKind::Stack | PathKind::Sleeve)
             )
         });

@@ -2,7 +2,7 @@
 //!
 //! A `ConnectionTrace` first turns the two names into `PingPair`s of replicas. For each pair it
 //! then checks the route, network policy and the path between the hosts, and has the client's host
-//! send real packets. The steps that have worked and the first fault make up an `PingAttempt`.
+//! send real packets. The steps that have worked and the first fault make up a `PingAttempt`.
 
 mod path;
 mod policy;
@@ -45,8 +45,8 @@ pub(super) struct PingPair {
     /// Destination as the user has written it.
     text: String,
     port: Port,
-    /// Call to a Kubernetes Service of which the destination is a backend, and the port of the
-    /// Service.
+    /// If the destination is a backend of a Kubernetes Service: the call to that Service, and the Service's
+    /// port.
     call: Option<(Arc<ServiceCall>, Port)>,
 }
 
@@ -56,7 +56,7 @@ impl PingPair {
         Some([&self.client.host, &self.server.as_ref()?.host])
     }
 
-    /// Puts the addresses on a shared network first.
+    /// Creates a pair, and orders the addresses so that those on a shared network come first.
     fn new(
         client: &Container,
         server: Option<&Container>,
@@ -88,6 +88,13 @@ impl PingPair {
     }
 }
 
+/// Addresses between which the test packets are sent.
+#[derive(Clone, Copy)]
+struct AddressPair {
+    source: IpAddr,
+    target: IpAddr,
+}
+
 /// Result of testing a [`PingPair`].
 pub(super) struct PingAttempt {
     /// Topic and text of each step that worked.
@@ -95,13 +102,14 @@ pub(super) struct PingAttempt {
     pub(super) result: Result<String, PingFault>,
 }
 
-/// View of the cluster after packets were lost, with the start of its query. All traces share it.
+/// Fresh view of the cluster for explaining lost packets, with the time at which its query started. All
+/// traces share it, so that simultaneous losses cause only one query.
 #[derive(Default)]
 pub(super) struct LaterView(Mutex<Option<(Instant, Arc<ClusterView>)>>);
 
 impl LaterView {
-    /// Runs `query` unless another has started since `lost_at`. An older one may know nothing of
-    /// the loss.
+    /// Returns a view whose query started no earlier than `lost_at`, running `query` if necessary. An older
+    /// view might not reflect the loss.
     async fn since(
         &self,
         lost_at: Instant,
@@ -173,7 +181,7 @@ impl<'a> ConnectionTrace<'a> {
         Ok(pairs)
     }
 
-    /// As [`Self::pairs`], for clients to which the destination means the same.
+    /// Like [`Self::pairs`], for a group of clients that resolve the destination in the same way.
     fn pairs_to(
         &self,
         clients: &[Container],
@@ -262,7 +270,8 @@ impl<'a> ConnectionTrace<'a> {
             ),
         }
 
-        // The verdict on a name covers its lookup, and the addresses that get no packet.
+        // Check policy for the name itself. That verdict covers the DNS lookup, and also the further addresses
+        // that this test sends no packet to.
         if targets.len() != 1
             && let Some(own) = client.addresses.first()
             && let Ok(verdict) = self.check(question(*own, text, *port)).await
@@ -283,7 +292,8 @@ impl<'a> ConnectionTrace<'a> {
                 .await;
         }
 
-        // A single label is most likely a mistyped container.
+        // Report the DNS error only for a name with dots. A name without dots is more likely a mistyped
+        // container name.
         if text.contains('.') {
             resolved?;
         }
@@ -362,14 +372,14 @@ impl<'a> ConnectionTrace<'a> {
             return Err(PingFault::new(PingFaultCause::NotTried, what, run));
         }
 
-        // The kernel of a host forwards without its daemon, so only lost packets show that it is
-        // down.
+        // A silent server host is not a fault yet, because its kernel keeps forwarding without the daemon.
+        // Keep the fault, and report it only if packets are lost too.
         let last = server.map(|server| self.host_of(server)).transpose();
         let (last, down) =
             last.map_or_else(|fault| (None, Some(fault)), |host| (host.flatten(), None));
 
-        let (source, target) = self.route((first, client), targets, server).await?;
-        self.policy(first, pair, source, target).await?;
+        let addresses = self.route(first, client, targets, server).await?;
+        self.policy(first, pair, addresses).await?;
 
         let peer =
             server.and_then(|server| self.view.names().find(|(_, name)| *name == server.host));
@@ -379,8 +389,7 @@ impl<'a> ConnectionTrace<'a> {
             (None, None) => {}
         }
 
-        self.exchange(pair, (first, last), [source, target], down)
-            .await
+        self.exchange(pair, first, last, addresses, down).await
     }
 
     /// Sends packets from the client's host `first` to the server, and interprets the answer.
@@ -389,10 +398,12 @@ impl<'a> ConnectionTrace<'a> {
     async fn exchange(
         &mut self,
         pair: &PingPair,
-        (first, last): (&Host, Option<&Host>),
-        [source, target]: [IpAddr; 2],
+        first: &Host,
+        last: Option<&Host>,
+        addresses: AddressPair,
         down: Option<PingFault>,
     ) -> Result<String, PingFault> {
+        let AddressPair { source, target } = addresses;
         let port = pair.port;
         let server = pair.server.as_ref();
         let name = server.map_or_else(|| target.to_string(), |server| server.end.to_string());
@@ -405,15 +416,7 @@ impl<'a> ConnectionTrace<'a> {
             return Err(down);
         }
 
-        let mut listeners = None;
-        if let Some(host) = last
-            && has_ports(port.protocol)
-            && let Ok(Probed::Listeners(all)) = self
-                .probe(host, target, Test::Listeners(port.protocol))
-                .await
-        {
-            listeners = Some(all);
-        }
+        let listeners = self.listeners(last, target, port).await;
         let listens = listeners.as_ref().map(|all| {
             all.iter().any(|socket| {
                 socket.port() == port.number
@@ -421,11 +424,11 @@ impl<'a> ConnectionTrace<'a> {
             })
         });
 
-        // The caller has checked that policy allows `port`.
-        let may_echo = port == ECHO
-            || matches!(self.check(policy::question_of_pair(first, pair, [source, target], ECHO)).await, Ok(reply) if !reply.denied);
+        // The diagnosis below uses ICMP echo, so check whether policy allows that. The caller has only checked
+        // `port`.
+        let may_echo = port == ECHO || self.allows_echo(first, pair, addresses).await;
 
-        let lost = async |what| Err(self.silence(what, [Some(first), last]).await);
+        let hosts = [Some(first), last];
         let summary = match sent {
             Probed::Answered { micros, .. } => {
                 format!("{name} answers on {port} in {}", latency(micros))
@@ -448,16 +451,20 @@ impl<'a> ConnectionTrace<'a> {
                 {
                     let what =
                         format!("{name} listens on {port}, but answers neither that nor ICMP");
-                    return lost(what).await;
+                    return Err(self.silence(what, hosts).await);
                 }
                 format!(
                     "{name} listens on {port}, and weave lets it pass; whether the datagram has arrived is unknown, as it got no answer"
                 )
             }
             Probed::Unreachable(why) => {
-                return lost(format!("{name} cannot be reached: {why}")).await;
+                let what = format!("{name} cannot be reached: {why}");
+                return Err(self.silence(what, hosts).await);
             }
-            _ => return lost(format!("{name} does not answer on {port}")).await,
+            _ => {
+                let what = format!("{name} does not answer on {port}");
+                return Err(self.silence(what, hosts).await);
+            }
         };
 
         let size = match server {
@@ -468,6 +475,31 @@ impl<'a> ConnectionTrace<'a> {
         self.step("size", size);
 
         Ok(summary)
+    }
+
+    /// Asks the server's host for the sockets that listen on the protocol of `port` in the container at
+    /// `target`. Returns `None` if that can't be determined.
+    async fn listeners(
+        &self,
+        host: Option<&Host>,
+        target: IpAddr,
+        port: Port,
+    ) -> Option<Vec<SocketAddr>> {
+        let host = host.filter(|_| has_ports(port.protocol))?;
+
+        match self
+            .probe(host, target, Test::Listeners(port.protocol))
+            .await
+        {
+            Ok(Probed::Listeners(all)) => Some(all),
+            _ => None,
+        }
+    }
+
+    /// Returns whether network policy allows ICMP echo between the two addresses.
+    async fn allows_echo(&self, host: &Host, pair: &PingPair, addresses: AddressPair) -> bool {
+        let request = policy::question_of_pair(host, pair, addresses, ECHO);
+        self.check(request).await.is_ok_and(|reply| !reply.denied)
     }
 
     /// Checks that packets of the full MTU arrive, and describes the result.
@@ -540,7 +572,7 @@ impl<'a> ConnectionTrace<'a> {
         }
     }
 
-    /// Returns the finding of any host that another has a different password.
+    /// Returns a fault if any host reports that another host has a different password.
     fn refusal(&self) -> Option<PingFault> {
         let finding = self
             .view
@@ -603,7 +635,8 @@ impl<'a> ConnectionTrace<'a> {
         }
     }
 
-    /// Explains lost packets by what the two hosts know now that they have seen them.
+    /// Explains lost packets. Queries the cluster again, because the hosts at both ends may have noticed the
+    /// cause only when the packets were sent.
     async fn silence(&self, what: String, ends: [Option<&Host>; 2]) -> PingFault {
         let query = async {
             query_cluster(self.client, Wanted::default())
@@ -640,8 +673,9 @@ impl<'a> ConnectionTrace<'a> {
     }
 }
 
-/// Probes cannot detect a paused container, because its kernel still accepts connections. The
-/// address of a disconnected one may answer for another container.
+/// Fails for a paused or disconnected container, because probes would be misleading. The kernel still
+/// accepts connections for a paused container, and another container may be answering at the address of
+/// a disconnected one.
 fn ensure_usable(container: &Container) -> Result<(), PingFault> {
     let Container {
         end, host, state, ..
@@ -740,6 +774,7 @@ mod tests {
     fn a_paused_container_does_not_work() {
         let mut container = Container::default();
         assert!(ensure_usable(&container).is_ok());
+
         container.state = ContainerState::Paused;
         assert!(
             ensure_usable(&container).is_err_and(|fault| fault.cause == PingFaultCause::Paused)
@@ -751,8 +786,10 @@ mod tests {
         let later = LaterView::default();
         let query = || std::future::ready(ClusterView::default());
         let lost_at = Instant::now();
+
         let first = later.since(lost_at, query()).await;
         assert!(Arc::ptr_eq(&first, &later.since(lost_at, query()).await));
+
         let afterwards = Instant::now() + std::time::Duration::from_secs(1);
         assert!(!Arc::ptr_eq(
             &first,

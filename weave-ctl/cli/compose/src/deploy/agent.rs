@@ -54,7 +54,7 @@ struct DeployedState {
     services: BTreeMap<String, ServiceInputs>,
 }
 
-/// Hashes of what a service is made of.
+/// Hashes of the inputs of a service, used to detect whether it has to be recreated.
 #[derive(Clone, Serialize, Deserialize)]
 struct ServiceInputs {
     /// Hash of the service's definition and of the files in its build context.
@@ -64,8 +64,8 @@ struct ServiceInputs {
 }
 
 impl ServiceInputs {
-    /// Returns whether a mounted file is new, changed or gone. The current directory must be the
-    /// project's, or its preview.
+    /// Returns whether a mounted file was added, changed or removed since `old`. The paths are
+    /// relative, so the current directory must be the project's directory or its temporary preview.
     fn has_other_files_than(&self, old: &Self) -> bool {
         let mut files = self.mounted_files.iter();
         let is_changed = files.any(|(path, hash)| old.mounted_files.get(path) != Some(hash));
@@ -93,7 +93,8 @@ impl DeployedState {
     }
 }
 
-/// Returns whether a deployment has brought these Compose files into a directory of this machine.
+/// Returns whether `directory` is a copy of the project that an earlier deployment created on this
+/// machine, judging by who created the Compose files in `definitions`.
 pub(super) fn is_deployed_copy(
     project: &str,
     directory: &Path,
@@ -105,7 +106,7 @@ pub(super) fn is_deployed_copy(
         && sync::has_created(&state.manifest, definitions))
 }
 
-/// Answers the requests of `weave compose up` for a project on standard input, until that ends.
+/// Serves the requests that `weave compose up` sends on standard input, until the input is closed.
 ///
 /// # Errors
 /// If the client has gone silent.
@@ -128,8 +129,9 @@ pub async fn serve(project: &str, env: &Env) -> Outcome {
     });
 
     while let Some(line) = next_request(&mut lines).await? {
-        // A step may take a long time, so keep reading. The client sends only heartbeats while it
-        // waits, so anything else means that it has left.
+        // A step may take a long time, so keep reading to notice a disconnect. A waiting client
+        // sends only heartbeats, so any other result means that it is gone and the step should be
+        // abandoned.
         let result = tokio::select! {
             result = agent.handle(&line) => result,
             _ = next_request(&mut lines) => return Ok(()),
@@ -142,7 +144,7 @@ pub async fn serve(project: &str, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Skips heartbeats. Returns `None` at the end of the input.
+/// Returns the next request, skipping heartbeats, or `None` at the end of the input.
 async fn next_request(lines: &mut mpsc::Receiver<String>) -> Result<Option<String>, Failure> {
     loop {
         match tokio::time::timeout(SILENCE_TIMEOUT, lines.recv()).await {
@@ -153,7 +155,7 @@ async fn next_request(lines: &mut mpsc::Receiver<String>) -> Result<Option<Strin
     }
 }
 
-/// Runs Compose, which gets these arguments after the project's options.
+/// Runs Compose for a deployed project, with `arguments` after the options that select the project.
 ///
 /// # Errors
 /// If the project was never deployed or set up on this host, or Compose is missing.
@@ -208,8 +210,8 @@ pub async fn run_compose(project: &str, arguments: &[String]) -> Outcome {
     bail!("Cannot run Compose in {}: {error}", directory.display())
 }
 
-/// Runs a program, and ends it when the client leaves. Without a terminal, SSH signals that only by
-/// closing the input, and a program that prints nothing would never notice.
+/// Runs a program, and terminates it when the client disconnects. Without a terminal, SSH signals a
+/// disconnect only by closing standard input, which a program that prints nothing would not notice.
 fn run_until_input_ends(mut command: Command) -> io::Result<ExitStatus> {
     let mut child = command.stdin(Stdio::null()).process_group(0).spawn()?;
     let group = Pid::from_raw(child.id().cast_signed());
@@ -222,8 +224,8 @@ fn run_until_input_ends(mut command: Command) -> io::Result<ExitStatus> {
     child.wait()
 }
 
-/// Waits for the lock of a project. Programs inherit it, so it lasts as long as a Compose that has
-/// outlived its agent.
+/// Acquires the lock of a project, waiting if necessary. Child processes inherit the lock, so it
+/// stays held if Compose keeps running after the agent has exited.
 async fn lock(project: &str) -> Result<File, Failure> {
     let directory = saved::create_directory(project)?;
     let file = File::open(&directory).map_err(cannot_change(&directory))?;
@@ -247,6 +249,7 @@ async fn lock(project: &str) -> Result<File, Failure> {
     Ok(file)
 }
 
+/// State of the agent during one deployment.
 struct DeployAgent<'a> {
     project: &'a str,
     env: &'a Env,
@@ -355,7 +358,7 @@ impl DeployAgent<'_> {
         state.write(self.project)
     }
 
-    /// Returns whether any container is new, or was not running.
+    /// Starts a service with Compose. Returns whether any of its containers was created or started.
     async fn start(&self, checked: &CheckedDeployment, name: &str) -> Result<bool, Failure> {
         let mut state = DeployedState::read(self.project)?;
         let (Some(service), Some(inputs)) = (
@@ -410,7 +413,7 @@ impl DeployAgent<'_> {
     }
 }
 
-/// Temporary directory that looks like the project's after a deployment.
+/// Temporary copy of the project's directory as it will look after the deployment.
 struct ProjectPreview<'a> {
     stage: &'a Path,
     /// The project's real directory.
@@ -425,7 +428,8 @@ impl ProjectPreview<'_> {
         )
     }
 
-    /// Returns a path from the project's directory; `None` if it leads elsewhere.
+    /// Makes a path in the preview relative to the project's root. Returns `None` for a path
+    /// outside the project.
     fn relative(&self, path: &str) -> Option<PathBuf> {
         Path::new(path)
             .strip_prefix(self.stage)
@@ -463,21 +467,7 @@ impl ProjectPreview<'_> {
             );
         }
 
-        let placed = match inspection.read_placed().await {
-            Ok(placed) => placed,
-            Err(failure) => {
-                // Compose reveals the path of an `env_file` only in the error about a missing one,
-                // so search that error.
-                let mut missed = upload.untracked.clone().unwrap_or_default();
-                missed.retain(|path| {
-                    failure
-                        .text
-                        .contains(&format!("{} not found", self.stage.join(path).display()))
-                });
-
-                return self.check_present(missed, &deployment).and(Err(failure));
-            }
-        };
+        let placed = self.read_placed(&inspection, &deployment).await?;
 
         if upload.untracked.is_none() {
             self.leave_out_data(&inspection, &mut files, &state.manifest);
@@ -511,6 +501,30 @@ impl ProjectPreview<'_> {
         Ok((checked, plan))
     }
 
+    /// Reads the project as Compose will see it on this host. If that fails because an untracked
+    /// `env_file` was not copied, the error says so.
+    async fn read_placed(
+        &self,
+        inspection: &ProjectInspection,
+        deployment: &Deployment,
+    ) -> Result<Project, Failure> {
+        let failure = match inspection.read_placed().await {
+            Ok(placed) => return Ok(placed),
+            Err(failure) => failure,
+        };
+
+        // Compose only reveals the path of an `env_file` when it reports the file as missing, so
+        // search its error message for the untracked files.
+        let mut missed = deployment.upload.untracked.clone().unwrap_or_default();
+        missed.retain(|path| {
+            failure
+                .text
+                .contains(&format!("{} not found", self.stage.join(path).display()))
+        });
+
+        self.check_present(missed, deployment).and(Err(failure))
+    }
+
     fn inputs_of(&self, project: &Project, service: &str, files: &FileChanges) -> ServiceInputs {
         let settings = &project.document["services"][service];
         let context = settings["build"]["context"]
@@ -528,8 +542,8 @@ impl ProjectPreview<'_> {
         }
     }
 
-    /// Returns what a service mounts from the project, apart from directories that it may fill
-    /// itself.
+    /// Returns the project's paths that must exist for a service to mount them. Writable
+    /// directories are left out, because the service may create their contents itself.
     fn needed_files(&self, project: &Project, service: &str, upload: &Upload) -> Vec<PathBuf> {
         let mut needed = Vec::new();
 
@@ -538,7 +552,7 @@ impl ProjectPreview<'_> {
                 continue;
             };
 
-            // Git lists a directory with a final slash.
+            // Git lists directories with a trailing slash, which tells them from files.
             let untracked = upload.untracked.as_ref().and_then(|all| all.get(&path));
             let is_file = untracked.is_some_and(|listed| !listed.to_string_lossy().ends_with('/'));
             if is_file || !mount.is_writable {
@@ -549,8 +563,8 @@ impl ProjectPreview<'_> {
         needed
     }
 
-    /// Fails if the host lacks one of these files, which the deploying machine has but doesn't
-    /// copy.
+    /// Fails if one of `paths` is missing on this host because Git doesn't track it, and so the
+    /// deploying machine did not upload it.
     fn check_present(&self, mut paths: BTreeSet<PathBuf>, deployment: &Deployment) -> Outcome {
         paths.retain(|path| {
             sync::is_untracked(&deployment.upload, path) && !self.stage.join(path).exists()
@@ -571,8 +585,11 @@ impl ProjectPreview<'_> {
         );
     }
 
-    /// Without Git, a writable directory may hold the data of a local run. That must not mix with a
-    /// host's data, or spread to the hosts of other services.
+    /// Excludes writable bind mounts from the upload where they could do harm.
+    ///
+    /// Without Git to tell source from data, such a directory may contain data from a local run.
+    /// That data must not be mixed with the host's own, or copied to hosts that don't run the
+    /// service.
     fn leave_out_data(
         &self,
         inspection: &ProjectInspection,
@@ -610,6 +627,7 @@ impl ProjectPreview<'_> {
         }
     }
 
+    /// Describes what the deployment will change on this host.
     async fn plan(
         &self,
         inspection: &ProjectInspection,
@@ -617,9 +635,7 @@ impl ProjectPreview<'_> {
         inputs: &BTreeMap<String, ServiceInputs>,
         state: &DeployedState,
     ) -> Result<HostPlan, Failure> {
-        let ProjectInspection {
-            project, placement, ..
-        } = inspection;
+        let project = &inspection.project;
         let mut plan = HostPlan {
             directory: self.directory.to_owned(),
             changed_files: files.count(),
@@ -639,36 +655,7 @@ impl ProjectPreview<'_> {
         }
 
         let containers = engine::containers(&project.name).await?;
-        for container in &containers {
-            let name = &container.service;
-
-            if container.state.is_running() {
-                let addresses = plan.addresses.entry(name.clone()).or_default();
-                addresses.extend(services::addresses(std::slice::from_ref(container)));
-            }
-
-            if !placement.here.contains(name) {
-                // A service that the project no longer has may hold the ports of its successor.
-                let can_overlap = !placement.stateful.contains(name)
-                    && project
-                        .services
-                        .get(name)
-                        .is_some_and(|service| !service.has_static_address());
-                let departure = if can_overlap {
-                    RemovalTime::Last
-                } else {
-                    RemovalTime::First
-                };
-
-                plan.leaving.insert(name.clone(), departure);
-
-                if container.state.is_running() && placement.stateful.contains(name) {
-                    plan.warnings.push(format!(
-                        "{name} still runs here, so a copy of its data would be out of date."
-                    ));
-                }
-            }
-        }
+        add_existing_containers(&mut plan, inspection, &containers);
 
         for (name, new) in inputs {
             let has_container = containers
@@ -697,6 +684,51 @@ impl ProjectPreview<'_> {
         }
 
         Ok(plan)
+    }
+}
+
+/// Records in `plan` the addresses of the existing containers, and which of their services have to
+/// leave this host.
+fn add_existing_containers(
+    plan: &mut HostPlan,
+    inspection: &ProjectInspection,
+    containers: &[engine::ServiceContainer],
+) {
+    let ProjectInspection {
+        project, placement, ..
+    } = inspection;
+
+    for container in containers {
+        let name = &container.service;
+
+        if container.state.is_running() {
+            let addresses = plan.addresses.entry(name.clone()).or_default();
+            addresses.extend(services::addresses(std::slice::from_ref(container)));
+        }
+
+        if placement.here.contains(name) {
+            continue;
+        }
+
+        // Remove a service last only if it can safely run alongside its replacement. A service that
+        // was deleted from the project cannot, because it may occupy its successor's ports.
+        let can_overlap = !placement.stateful.contains(name)
+            && project
+                .services
+                .get(name)
+                .is_some_and(|service| !service.has_static_address());
+        let departure = if can_overlap {
+            RemovalTime::Last
+        } else {
+            RemovalTime::First
+        };
+        plan.leaving.insert(name.clone(), departure);
+
+        if container.state.is_running() && placement.stateful.contains(name) {
+            plan.warnings.push(format!(
+                "{name} still runs here, so a copy of its data would be out of date."
+            ));
+        }
     }
 }
 

@@ -1,5 +1,7 @@
-//! The deploying machine's copy of the project. That machine has no Compose, so this reads only the
-//! name and `x-weave.hosts`.
+//! The project's directory on the machine that the user deploys from.
+//!
+//! `Checkout` finds the project and collects the files to upload to the hosts. This machine may not
+//! have Compose installed, so only the project's name and `x-weave.hosts` are parsed here.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -148,7 +150,7 @@ impl Checkout {
         Ok(upload)
     }
 
-    /// Names the files that Git neither tracks nor ignores, as the user has probably forgotten to
+    /// Warns about files that Git neither tracks nor ignores, as the user has probably forgotten to
     /// add them.
     fn warn_of_new_files(&self, definitions: &BTreeSet<PathBuf>) -> Result<(), Failure> {
         const MAX_SHOWN: usize = 5;
@@ -186,8 +188,8 @@ impl Checkout {
         Ok(())
     }
 
-    /// Returns `None` for what is not copied. A link counts as the file that it leads to, unless
-    /// that is outside the project.
+    /// Resolves `path` to the regular file to upload, or returns `None` if it should be skipped.
+    /// Symbolic links are followed, unless they point outside the project.
     fn regular_file(&self, path: &Path) -> Option<(PathBuf, fs::Metadata)> {
         let given = self.root.join(path);
         if given.symlink_metadata().is_err() || files::is_generated(&given) {
@@ -245,7 +247,7 @@ fn git_files(root: &Path, options: &[&str]) -> Result<BTreeSet<PathBuf>, Failure
 }
 
 /// Collects all files below `directory`, which is relative to `root`. Unreadable directories are
-/// taken for a container's data, and skipped.
+/// assumed to contain a container's data, and are skipped.
 fn list_files(root: &Path, directory: &Path, found: &mut BTreeSet<PathBuf>) {
     for entry in fs::read_dir(root.join(directory))
         .into_iter()
@@ -262,8 +264,8 @@ fn list_files(root: &Path, directory: &Path, found: &mut BTreeSet<PathBuf>) {
     }
 }
 
-/// Finds the name by Compose's rules: the option, the variable, the last file's `name`, or the
-/// directory.
+/// Determines the project's name as Compose does. The sources, in order of precedence, are `-p`,
+/// `COMPOSE_PROJECT_NAME`, the last file with a `name`, and the name of the directory.
 fn project_name(selection: &ProjectSelection, sources: &[PathBuf]) -> Result<String, Failure> {
     let in_files = sources.iter().rev().find_map(|file| {
         let document: NamedDocument =

@@ -52,7 +52,7 @@ pub(super) fn agent_command(
     });
     command.args(["-o", "ServerAliveInterval=15", "--", host, "weave-ctl"]);
 
-    // The login shell gets the arguments as one line.
+    // `ssh` joins the arguments into one line for the remote shell, so they have to be quoted.
     command.args(words.into_iter().map(shell::quote_argument));
 
     command
@@ -72,8 +72,8 @@ pub(super) fn cannot_start(error: std::io::Error) -> Failure {
     failure!("Cannot run ssh: {error}. Install OpenSSH's client.")
 }
 
-/// Returns what an exit status says about the connection to a host; `None` if it is that of the
-/// command.
+/// Returns an error if the exit status means that `ssh` itself failed, or `None` if the status came
+/// from the remote command.
 pub(super) fn connection_failure(host: &str, status: Option<i32>) -> Option<Failure> {
     match status {
         Some(SSH_FAILED) | None => Some(failure!(
@@ -83,7 +83,7 @@ pub(super) fn connection_failure(host: &str, status: Option<i32>) -> Option<Fail
     }
 }
 
-/// Agent on one host. It ends when this is dropped.
+/// Connection to the agent on one host. Dropping it makes the agent exit.
 pub(super) struct AgentConnection {
     pub host: String,
     child: Child,

@@ -1,4 +1,8 @@
-//! Passes a command of Compose, such as `logs` or `exec`, to the hosts that it concerns.
+//! Forwards a Compose command, such as `logs` or `exec`, to the hosts that it concerns.
+//!
+//! `route` finds the service names among the arguments and builds one `HostCommand` for each host
+//! that runs any of them. Depending on the command, these run one after the other, interactively,
+//! or in parallel with merged output.
 
 use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read};
 use std::process::{Child, ExitStatus, Stdio};
@@ -45,11 +49,12 @@ const OPTIONS_WITH_VALUE: [&str; 29] = [
     "-w",
 ];
 
-/// Runs `docker compose COMMAND ARGUMENTS…` on the hosts of the services that it names, or on all.
+/// Runs `docker compose COMMAND ARGUMENTS…` on the hosts of the services in the arguments, or on
+/// all hosts if no service is named.
 ///
 /// # Errors
-/// If a host cannot be reached, or with Compose's own exit status. The other hosts still get the
-/// command.
+/// If a host cannot be reached, or if Compose fails, in which case its exit status is passed on.
+/// The command is still run on the remaining hosts.
 pub fn forward(selection: &ProjectSelection, command: &str, arguments: &[String]) -> Outcome {
     let checkout = Checkout::find(selection)?;
     let calls = route(&checkout.hosts, command, arguments)?;
@@ -72,8 +77,8 @@ struct HostCommand {
     words: Vec<String>,
 }
 
-/// Returns whether a command goes to all hosts. After an edit of `x-weave.hosts`, a service still
-/// runs where it was.
+/// Returns whether a command stops containers. Such commands go to all hosts, because a service may
+/// still run on its old host after `x-weave.hosts` was edited.
 pub(super) fn ends_containers(command: &str) -> bool {
     matches!(command, "down" | "stop")
 }
@@ -98,7 +103,7 @@ fn service_positions(command: &str, arguments: &[String]) -> Vec<usize> {
         is_value = !is_value && takes_value(command, argument);
     }
 
-    // The rest is the command for the container.
+    // `exec` and `run` take a single service. The words after it are the command for the container.
     if matches!(command, "exec" | "run") {
         positions.truncate(1);
     }
@@ -106,7 +111,7 @@ fn service_positions(command: &str, arguments: &[String]) -> Vec<usize> {
     positions
 }
 
-/// Gives each host the command with its own services.
+/// Builds the command for each host, keeping only the names of the services that run there.
 fn route(
     hosts: &HostMap,
     command: &str,
@@ -234,7 +239,8 @@ fn follow_logs(project: &str, call: &HostCommand, width: usize) -> Outcome {
         .spawn()
         .map_err(cannot_start)?;
 
-    // The agent stops Compose when this is closed, however this process ends.
+    // Keep the agent's input open. The kernel closes it however this process exits, and the agent
+    // then stops Compose.
     let _input = child.stdin.take();
 
     let prefix = format!("{:width$}  ", short_name(&call.host));

@@ -1,8 +1,8 @@
-//! Works on all hosts of a project from one machine (docs/reference/compose.md).
+//! Deploys and controls a project on all its hosts from one machine (docs/reference/compose.md).
 //!
-//! That machine needs only `ssh`. It starts an agent on each host, which runs stock Compose there.
-//! Nothing travels over the mesh. [`up`] copies the project and starts it step by step; [`forward`]
-//! passes any other command of Compose on.
+//! The deploying machine needs only `ssh`. It starts an agent on each host, which runs unmodified
+//! Compose there. Nothing travels over the mesh. [`up`] copies the project and starts it step by
+//! step, and [`forward`] relays any other Compose command.
 
 mod agent;
 mod checkout;

@@ -1,4 +1,8 @@
-//! Orders the steps of a deployment, and describes them. No I/O.
+//! Orders the steps of a deployment, and describes them to the user. This module does no I/O.
+//!
+//! Each host's agent reports a `HostPlan`. `steps` merges these plans into one sequence of
+//! `RolloutStep`s. After the rollout, `stale_clients` uses the `RolloutProgress` to find services
+//! that may still be using an old address of another service.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,9 +26,11 @@ pub(super) enum RolloutAction {
     Remove,
 }
 
-/// Returns all steps. A service starts after those that it depends on are ready, and on one host at
-/// a time. Independent services start together, as each may need half a minute to pass its first
-/// health check.
+/// Returns the steps of a deployment in order.
+///
+/// A service starts once its dependencies are ready, and its replicas start one host at a time.
+/// Independent services start together, as each may need half a minute to pass its first health
+/// check.
 pub(super) fn steps(plans: &[HostPlan]) -> Vec<RolloutStep> {
     let mut steps = removals(plans, RemovalTime::First);
 
@@ -49,7 +55,8 @@ pub(super) fn steps(plans: &[HostPlan]) -> Vec<RolloutStep> {
     steps
 }
 
-/// Returns a step for each service, on its host with this number. Hosts count from 0.
+/// Returns one step for replica number `replica` of each service, counting the hosts that run the
+/// service from 0. Services with fewer replicas are skipped.
 fn steps_of_replica(
     plans: &[HostPlan],
     services: &Services,
@@ -101,8 +108,8 @@ fn relations(plans: &[HostPlan]) -> BTreeMap<String, ServiceRelations> {
         .collect()
 }
 
-/// Groups services so that each depends only on those of earlier groups. Compose has refused any
-/// cycle.
+/// Sorts services into groups so that each service depends only on services in earlier groups.
+/// Cycles are not expected, because Compose has already rejected them.
 fn waves(relations: &BTreeMap<String, ServiceRelations>) -> Vec<Services> {
     let mut waiting: Services = relations.keys().cloned().collect();
     let mut waves = Vec::new();
@@ -181,21 +188,21 @@ pub(super) fn merge_problems(problems: &[String]) -> String {
 /// What the steps of a deployment have done so far.
 #[derive(Debug, Default)]
 pub(super) struct RolloutProgress {
-    /// Services that have got new containers, in that order.
+    /// Services for which new containers were started, in the order of starting.
     pub started: Vec<String>,
     /// New addresses of each service, on all hosts.
     pub addresses: BTreeMap<String, BTreeSet<String>>,
 }
 
-/// Service that has lost an address, and those that may still use it.
+/// A service whose address has changed, and the clients that may have cached the old address.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct StaleClients {
     pub server: String,
     pub clients: Services,
 }
 
-/// Finds the services that share a network with one that has lost an address, and have run since
-/// before that.
+/// Finds the services that may have cached an outdated address. These share a network with a
+/// service whose address has changed, and were not restarted after that change.
 pub(super) fn stale_clients(plans: &[HostPlan], progress: &RolloutProgress) -> Vec<StaleClients> {
     let relations = relations(plans);
     let mut found = Vec::new();

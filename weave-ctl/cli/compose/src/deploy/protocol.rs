@@ -12,29 +12,29 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ProjectSelection, Services};
 
-/// Version of these messages. Both ends must have the same.
+/// Version of this protocol. The client and the agent must use the same version.
 pub(super) const VERSION: u32 = 1;
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
-/// Start of a response's line. A login script may print other lines before it.
+/// Prefix that marks a line as a response, since a login script may print unrelated lines.
 pub(super) const RESPONSE_PREFIX: &str = "weave-agent: ";
 
-/// Step of a deployment. The first two change nothing.
+/// Step of a deployment. `Lock` and `Check` do not modify the host.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum AgentRequest {
     /// Waits until no other command works on the project. The response is `()`.
     Lock { version: u32 },
-    /// Tries the project in a temporary directory. The response is a [`HostPlan`].
+    /// Validates the project in a temporary directory. The response is a [`HostPlan`].
     Check(Box<Deployment>),
-    /// Removes the networks that are no longer needed, or have other settings. The response is
-    /// `()`.
+    /// Removes the networks that are no longer needed, or whose settings have changed. The response
+    /// is `()`.
     RemoveNetworks,
     /// Copies the files, and does what `weave compose setup` does. The response is `()`.
     Install,
-    /// Brings a service's containers up to date. The response says whether any is new, or was not
-    /// running.
+    /// Brings a service's containers up to date. The response says whether any container was
+    /// created or started.
     Start { service: String },
-    /// Waits until a started service is ready. A new container must then last for `probation`. The
-    /// response is the set of its addresses.
+    /// Waits until a started service is ready. New containers must then stay up for `probation`.
+    /// The response is the set of the service's addresses.
     Await {
         service: String,
         probation: Duration,
@@ -46,10 +46,10 @@ pub(super) enum AgentRequest {
 /// Result of a request, or the message for the user.
 pub(super) type Response<T> = Result<T, String>;
 
-/// What one host is to run.
+/// Everything that one host needs to check and run its part of the project.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Deployment {
-    /// The host's line in `x-weave.hosts`.
+    /// The host's key in `x-weave.hosts`.
     pub host: String,
     /// Options that select the project from its directory.
     pub selection: ProjectSelection,
@@ -57,11 +57,12 @@ pub(super) struct Deployment {
     pub upload: Upload,
 }
 
-/// Files of a project, by their paths from its directory.
+/// Files of a project, keyed by their paths relative to the project's directory.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Upload {
     pub files: BTreeMap<PathBuf, UploadedFile>,
-    /// Files that say what runs where. A host must not keep its own version of these.
+    /// The Compose files and `weave.yaml`. These define what runs where, so the deployment fails if
+    /// a host has its own version of one.
     pub definitions: BTreeSet<PathBuf>,
     /// Files and directories that Git does not track; `None` outside a repository.
     pub untracked: Option<BTreeSet<PathBuf>>,
@@ -81,8 +82,8 @@ pub(super) struct HostPlan {
     pub directory: PathBuf,
     /// Number of files that will be written or deleted.
     pub changed_files: usize,
-    /// Whether a network has to be removed, which must be done on all hosts before one of them can
-    /// create it anew.
+    /// Whether a network has to be removed. It must be removed on all hosts before any host can
+    /// recreate it.
     pub has_outdated_networks: bool,
     /// Services that will run on the host.
     pub services: BTreeMap<String, ServiceChange>,
@@ -99,11 +100,11 @@ pub(super) struct HostPlan {
 pub(super) enum ServiceChange {
     Create,
     Update,
-    /// Compose still recreates the service if its image has changed.
+    /// The service's inputs are unchanged. Compose still recreates it if its image has changed.
     Keep,
 }
 
-/// Time at which a service leaves a host.
+/// Point in a deployment at which a service is removed from a host where it no longer belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum RemovalTime {
     /// Before anything starts, because the service has data or a static address.

@@ -14,8 +14,8 @@ use crate::{Failure, Outcome};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time after which the user is told what a deployment waits for.
 const NOTICE_AFTER: Duration = Duration::from_secs(2);
-/// Time for which a container without a health check must have run, in seconds. Most wrong settings
-/// end it sooner.
+/// Time in seconds that a container without a health check must stay up to count as ready. Most
+/// misconfigured containers exit sooner.
 const MIN_UPTIME: f64 = 1.0;
 
 /// Service on this host.
@@ -24,7 +24,7 @@ pub(super) struct LocalService<'a> {
     pub name: &'a str,
 }
 
-/// State in which the services that depend on a service expect it.
+/// State that a service must reach before the services that depend on it can start.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ServiceGoal {
     /// Running, and healthy if it has a health check.
@@ -34,8 +34,8 @@ pub(super) enum ServiceGoal {
 }
 
 impl LocalService<'_> {
-    /// Runs a command of Compose that starts the service. Returns whether any container is new, or
-    /// was not running.
+    /// Runs the Compose command that starts the service. Returns whether any container was created
+    /// or started.
     pub async fn start(&self, command: &[String]) -> Result<bool, Failure> {
         let mut before = self.containers().await?;
         before.retain(|container| container.state.is_running());
@@ -48,8 +48,8 @@ impl LocalService<'_> {
             .any(|new| before.iter().all(|old| old.id != new.id)))
     }
 
-    /// Waits for the goal, and then watches the containers for `probation`. Returns their
-    /// addresses.
+    /// Waits until the containers reach `goal`, and checks that they don't restart during
+    /// `probation`. Returns their addresses.
     pub async fn await_goal(
         &self,
         goal: ServiceGoal,
@@ -112,7 +112,7 @@ impl LocalService<'_> {
         )
     }
 
-    /// Fails if the container will not reach the goal.
+    /// Returns whether the container has reached the goal, and fails if it never will.
     fn has_reached(
         &self,
         container: &ServiceContainer,

@@ -1,7 +1,8 @@
 //! Copies a project into its directory on a host.
 //!
-//! A [`Manifest`] remembers what earlier deployments have put there. Any other content belongs to
-//! the host, because a container or a person has written it. That is never replaced or deleted.
+//! A [`Manifest`] records which files earlier deployments have put there. Any other file was
+//! written by a container or a person, and is never replaced or deleted. `FileChanges` compares an
+//! upload with the directory, and then previews or applies the difference.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,15 +19,15 @@ use super::protocol::Upload;
 use crate::project::quoted;
 use crate::{Failure, Outcome, cannot_change, dotenv, files};
 
-/// Files that deployments manage, by their paths from the project's directory.
+/// Files that deployments manage, keyed by their paths relative to the project's directory.
 pub(super) type Manifest = BTreeMap<PathBuf, ManagedFile>;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ManagedFile {
-    /// Hashes of the contents that count as a deployment's. There are two while the file is being
-    /// replaced.
+    /// Hashes of the contents that deployments have written. While the file is being replaced, both
+    /// the old and the new hash are listed.
     hashes: BTreeSet<String>,
-    /// Whether a deployment has created the file. One that was there before is never deleted.
+    /// Whether a deployment created the file. Files that already existed are never deleted.
     is_created: bool,
 }
 
@@ -34,7 +35,7 @@ struct NewFile {
     mode: u32,
     content: Vec<u8>,
     hash: String,
-    /// Whether the host lacks this content.
+    /// Whether the file on the host is missing or has different content.
     needs_writing: bool,
     is_created: bool,
 }
@@ -44,18 +45,18 @@ pub(super) struct FileChanges {
     directory: PathBuf,
     files: BTreeMap<PathBuf, NewFile>,
     deleted: BTreeSet<PathBuf>,
-    /// Uploaded files of which the host has its own version.
+    /// Uploaded files that are not written, because the host has its own version of them.
     pub kept: BTreeSet<PathBuf>,
 }
 
-/// What a directory has at a path.
+/// What currently exists at a path in the project's directory.
 #[derive(PartialEq, Eq)]
 enum PathContent {
     Nothing,
     /// Regular file with this hash.
     File(String),
-    /// Anything else, which is never overwritten, because a container can plant a link that leads
-    /// out of the project.
+    /// Anything else, such as a symbolic link. It is never overwritten, because a container could
+    /// plant a link that points out of the project.
     Other,
 }
 
@@ -75,7 +76,7 @@ fn present(directory: &Path, path: &Path) -> PathContent {
     let file = directory.join(path);
     match file.symlink_metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => PathContent::Nothing,
-        // The user's own override file takes the place of weave's.
+        // Treat weave's generated override file as absent, so that an uploaded one may replace it.
         Ok(_) if files::is_generated(&file) => PathContent::Nothing,
         Ok(metadata) if metadata.is_file() => match fs::read(&file) {
             Ok(content) => PathContent::File(hash(&dotenv::users_part(content))),
@@ -166,7 +167,7 @@ impl FileChanges {
         self.kept.retain(|path| !path.starts_with(directory));
     }
 
-    /// Deletes nothing below a directory of the project.
+    /// Cancels all deletions below a directory of the project.
     pub fn preserve(&mut self, directory: &Path) {
         self.deleted.retain(|path| !path.starts_with(directory));
     }
@@ -180,8 +181,8 @@ impl FileChanges {
             .collect()
     }
 
-    /// Makes the empty directory `stage` look like the project's after these changes. The host's
-    /// own files become links.
+    /// Fills the empty directory `stage` with the project as it will look after these changes.
+    /// Files that exist only on the host appear as symbolic links.
     pub fn preview(&self, stage: &Path) -> io::Result<()> {
         let mut directories = BTreeSet::from([Path::new("")]);
 
@@ -221,8 +222,8 @@ impl FileChanges {
         manifest
     }
 
-    /// Returns the manifest to store while the changes are applied. It accepts both old and new
-    /// contents, so it stays valid if they are interrupted.
+    /// Returns the manifest to store while the changes are being applied. It lists both the old and
+    /// the new hashes, so it stays valid if the copy is interrupted.
     pub fn interim_manifest(&self, old: &Manifest) -> Manifest {
         let mut manifest = old.clone();
 
@@ -258,8 +259,8 @@ pub(super) fn has_created(manifest: &Manifest, paths: &BTreeSet<PathBuf>) -> boo
         .any(|managed| managed.is_created)
 }
 
-/// Returns whether the deploying machine has a file, but Git does not track it. Hosts keep such a
-/// file.
+/// Returns whether a file exists on the deploying machine but is not tracked by Git. Hosts do not
+/// delete their copies of such files.
 pub(super) fn is_untracked(upload: &Upload, path: &Path) -> bool {
     upload
         .untracked
@@ -371,7 +372,8 @@ mod tests {
 
     #[test]
     fn a_link_that_a_container_has_planted_is_not_followed() {
-        let (project, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let project = tempfile::tempdir().unwrap();
+        let outside = tempfile::tempdir().unwrap();
         symlink(outside.path(), project.path().join("conf")).unwrap();
 
         changes(project.path(), &[("conf/job", "1")], &Manifest::new())

@@ -1,4 +1,7 @@
-//! `weave compose up`.
+//! `weave compose up`: deploys a project to all its hosts.
+//!
+//! The command first locks and checks every host without changing anything. If all checks pass,
+//! `Rollout` copies the files and starts or removes the services one step at a time.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,18 +15,19 @@ use super::protocol::{AgentRequest, Deployment, HostPlan, VERSION};
 use crate::project::join;
 use crate::{Failure, Outcome, ProjectSelection, Services};
 
-/// Time between two replicas of a service, in which the first proves itself, and clients learn that
-/// it is back.
+/// Pause between updating two replicas of a service. It shows that the first replica stays up, and
+/// gives clients time to learn that it is back.
 const REPLICA_PAUSE: Duration = Duration::from_secs(5);
 
 /// Checks all hosts of a project, copies it to them, and starts its services. With `is_dry_run`,
 /// only shows what would change.
 ///
-/// `new_volumes` are the services that may move or get a replica, although their volumes don't
-/// follow.
+/// `new_volumes` lists the services that the user allows to move or gain a replica, even though
+/// their volumes stay behind.
 ///
 /// # Errors
-/// The first failure, with what has changed until then. Another call finishes the job.
+/// Stops at the first failure, and reports what was changed up to that point. Running the command
+/// again completes the deployment.
 pub fn up(selection: &ProjectSelection, new_volumes: &Services, is_dry_run: bool) -> Outcome {
     let checkout = Checkout::find(selection)?;
 
@@ -65,7 +69,7 @@ pub fn up(selection: &ProjectSelection, new_volumes: &Services, is_dry_run: bool
     Ok(())
 }
 
-/// Locks the project on all hosts, and has each of them try it.
+/// Locks the project on all hosts, and has each host validate it and report its plan.
 fn check(
     checkout: &Checkout,
     new_volumes: &Services,
@@ -73,7 +77,7 @@ fn check(
     let selection = checkout.remote_selection()?;
     let upload = checkout.upload()?;
 
-    // All deployments lock the hosts in the same order, so two never wait for each other.
+    // Every deployment locks the hosts in the same order, so two of them cannot deadlock.
     let mut connections = Vec::new();
     for host in checkout.hosts.0.keys() {
         note(&format!("Connecting to {host}"));
@@ -83,7 +87,7 @@ fn check(
         connections.push(connection);
     }
 
-    // One run reports the problems of all hosts.
+    // Keep going after a failed check, so that the user sees the problems of all hosts at once.
     let mut plans = Vec::new();
     let mut problems = Vec::new();
 
@@ -116,7 +120,7 @@ fn check(
 /// The part of a deployment that changes the hosts.
 struct Rollout {
     connections: Vec<AgentConnection>,
-    /// Positions of the hosts that have the new files.
+    /// Indexes into `connections` of the hosts that have already received the new files.
     installed: BTreeSet<usize>,
     progress: RolloutProgress,
     /// Descriptions of the finished changes.
@@ -157,7 +161,7 @@ impl Rollout {
         Ok(())
     }
 
-    /// Copies the project to a host, unless that is done.
+    /// Copies the project to a host, unless it was already copied during this rollout.
     fn install(&mut self, host: usize, plan: &HostPlan) -> Outcome {
         if !self.installed.insert(host) {
             return Ok(());

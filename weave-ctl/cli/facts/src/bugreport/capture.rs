@@ -1,4 +1,4 @@
-//! Runs a command within limits of time and output.
+//! Runs a command with limits on its running time and on the size of its output.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const MAX_REASON: usize = 200;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum CommandEnding {
     Complete,
-    /// With this exit status.
+    /// The command exited with this non-zero status.
     Failed(i32),
     NotInstalled,
     TimedOut,
@@ -26,8 +26,8 @@ pub(super) enum CommandEnding {
 }
 
 impl CommandEnding {
-    /// Explains this ending to a person. A command that fails usually says why in the last line of
-    /// its `output`.
+    /// Returns a short explanation for the user. For a failed command this is the last line of its
+    /// `output`, which usually contains the error.
     pub(super) fn reason(&self, output: &str) -> String {
         match (self, output.trim().lines().next_back()) {
             (Self::Failed(_), Some(line)) => line
@@ -64,7 +64,8 @@ pub(super) async fn capture(command: Command, limit: Duration) -> (String, Comma
     };
 
     if !matches!(ending, CommandEnding::Complete | CommandEnding::Failed(_)) {
-        // Half a secret would not be recognised.
+        // Drop the incomplete last line, because the redactor would not recognise a truncated
+        // secret.
         let last_newline = output.iter().rposition(|byte| *byte == b'\n');
         output.truncate(last_newline.map_or(0, |position| position + 1));
     }
@@ -78,7 +79,7 @@ async fn run(mut command: Command, output: &mut Vec<u8>) -> io::Result<CommandEn
         .stdout(writer.try_clone()?)
         .stderr(writer);
     let mut child = command.kill_on_drop(true).spawn()?;
-    // The command still holds the write end of the pipe, so reading would never end.
+    // `command` still owns the write end of the pipe. Close it, or reading would never reach EOF.
     drop(command);
 
     let mut reader = Receiver::from_owned_fd(reader.into())?.take(MAX_OUTPUT as u64);
@@ -103,7 +104,9 @@ mod tests {
     async fn endless_output_is_cut_off_after_a_whole_line() {
         let mut command = Command::new("yes");
         command.arg("line");
+
         let (output, ending) = capture(command, Duration::from_secs(120)).await;
+
         assert_eq!(ending, CommandEnding::TooLong);
         assert!(output.len() <= MAX_OUTPUT && output.ends_with("line\n"));
     }

@@ -1,7 +1,7 @@
 //! The archive of `weave bugreport` (cli.md 4.18).
 //!
-//! The archive contains only the output of the commands in `SOURCES`. Each runs as a process of its
-//! own, so that a hung daemon, Docker or kernel call costs only its own file.
+//! The archive contains only the output of the commands in `SOURCES`. Each runs in its own process,
+//! so that a hung daemon, Docker or kernel call only affects that command's file.
 
 mod capture;
 mod redact;
@@ -74,7 +74,7 @@ pub struct BugReport {
     pub gaps: Vec<String>,
 }
 
-/// Runs all commands at once. Those that can hang get `limit`.
+/// Runs all commands concurrently, each with the time limit `limit`, and packs their output.
 ///
 /// # Errors
 /// If this program cannot find its own file. A command that fails only leaves a gap.
@@ -90,7 +90,7 @@ pub async fn collect(limit: Duration, env: &Env) -> Result<BugReport, Failure> {
     let mut index = Vec::new();
     let mut gaps = Vec::new();
     for ((name, line), (output, ending)) in SOURCES.iter().zip(join_all(captures).await) {
-        // Findings are what `doctor` is asked for.
+        // `doctor` exits with 1 or 2 when it finds problems. Its output is complete in that case.
         let has_findings =
             *line == "weave doctor" && matches!(ending, CommandEnding::Failed(1 | 2));
         let ending = if has_findings {
@@ -112,7 +112,8 @@ pub async fn collect(limit: Duration, env: &Env) -> Result<BugReport, Failure> {
     Ok(BugReport { archive, gaps })
 }
 
-/// Returns the time limit of a command. Those that limit themselves get enough time to do so.
+/// Returns the time limit of a command. Commands with their own timeout get enough time to reach it
+/// and print their partial results.
 fn limit_for(line: &str, limit: Duration) -> Duration {
     if SELF_LIMITED.contains(&line) {
         limit.max(MIN_SELF_LIMITED)

@@ -1,5 +1,5 @@
-//! Removes secrets that a user has put in the wrong place, such as a token given as a peer, and
-//! that messages then quote.
+//! Removes secrets from a bug report. They can appear in messages when a user has put them in the
+//! wrong place, for example by giving a token as a peer address.
 
 use std::cmp::Reverse;
 use std::fs;
@@ -9,21 +9,22 @@ use weave_client::Env;
 use weave_types::file_names::{PASSWORD, PREVIOUS_PASSWORD};
 
 const REDACTED: &str = "[redacted]";
-/// A shorter password may be part of ordinary text, where the gaps would give it away.
+/// Shorter passwords are not redacted. They may occur in ordinary text, where a reader could guess
+/// them from the redacted gaps.
 const MIN_PASSWORD_LENGTH: usize = 10;
 
-/// Forms of secrets. The first group, and the second if there is one, are the text around the
-/// secret.
+/// Patterns of secrets. The first capture group is the text to keep before the secret, and the
+/// optional second group is the text to keep after it.
 const PATTERNS: [&str; 7] = [
     r"((?i-u:WEAVE[0-9]+-|WEAVE-RECOVERY-))[A-Za-z0-9_-]{32,}",
     r#"(://)[^ \n"]+(@)"#,
     r"((?i-u:(?:password|secret|token)=|bearer )).+",
     // systemd quotes the lines of /etc/default/weave that it cannot use.
     r"(environment assignment).+",
-    // JSON Web Tokens, as Kubernetes has them.
+    // JSON Web Tokens, such as those of Kubernetes service accounts.
     r"()eyJ[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+",
     r"(-----BEGIN [A-Z ]*PRIVATE KEY-----)[^-]+",
-    // Keys of IPsec, should a version of `ip` ignore `nokeys`.
+    // IPsec keys, in case a version of `ip` ignores `nokeys`.
     r"(0x)[0-9a-f]{32,}",
 ];
 
@@ -55,7 +56,7 @@ impl Redactor {
             .map(|password| password.replace('\\', r"\\").replace('"', "\\\""))
             .collect();
         passwords.extend(escaped);
-        // One password may contain another.
+        // Redact the longest password first, because one password may contain another.
         passwords.sort_by_key(|password| Reverse(password.len()));
 
         let patterns = PATTERNS
@@ -91,6 +92,7 @@ mod tests {
         let passwords = ["weave", "long enough", "long enough\"2"];
         let redactor = Redactor::new(passwords.map(str::to_owned).into())?;
         let key = "0a".repeat(20);
+
         for (text, secret) in [
             ("weave: peer # is unknown", "long enough\\\"2"),
             ("peer weave1-#:6783", &key),
@@ -107,6 +109,7 @@ mod tests {
                 text.replace('#', REDACTED)
             );
         }
+
         Ok(())
     }
 }

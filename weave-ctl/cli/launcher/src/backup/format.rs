@@ -1,5 +1,5 @@
-//! The backup file (control.md 8.8): the line `weave-backup VERSION SHA256`, and one JSON object.
-//! It is not compressed, so its size bounds the work of reading it.
+//! Format of the backup file: the line `weave-backup VERSION SHA256`, followed by one JSON object
+//! (control.md 8.8). The file is not compressed, so its size bounds the work of reading it.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -16,7 +16,7 @@ const MAGIC: &[u8] = b"weave-backup ";
 /// Maximum size of a backup, in bytes.
 const MAX_SIZE: usize = 64 << 20;
 
-/// Everything that a host needs to come back.
+/// Everything that is needed to restore a host.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Backup {
     pub(super) store: StoreSnapshot,
@@ -57,7 +57,7 @@ impl Backup {
         let header = format!("{VERSION} {}\n", Hex::<32>::hash_of(&body));
         let bytes = Zeroizing::new([MAGIC, header.as_bytes(), &body].concat());
 
-        // A backup that cannot be restored must fail now.
+        // Read the result back, so that an unusable backup fails now and not when it is needed.
         Self::decode(bytes.as_slice())?;
         Ok(bytes)
     }
@@ -68,14 +68,9 @@ impl Backup {
         let rest = bytes.strip_prefix(MAGIC).ok_or(FormatError::Foreign)?;
 
         let mut fields = rest.splitn(3, u8::is_ascii_whitespace);
-        let mut next = || {
-            fields
-                .next()
-                .and_then(|field| str::from_utf8(field).ok())
-                .ok_or(FormatError::Damaged)
-        };
-
-        let version = next()?.parse().map_err(|_| FormatError::Damaged)?;
+        let version = next_field(&mut fields)?
+            .parse()
+            .map_err(|_| FormatError::Damaged)?;
         if version != VERSION {
             return Err(FormatError::Version(version));
         }
@@ -83,13 +78,13 @@ impl Backup {
             return Err(FormatError::TooLarge);
         }
 
-        let checksum = next()?;
-        let body = next()?;
+        let checksum = next_field(&mut fields)?;
+        let body = next_field(&mut fields)?;
         if checksum != Hex::<32>::hash_of(body.as_bytes()).to_string() {
             return Err(FormatError::Damaged);
         }
 
-        // The parser's message could quote a key.
+        // Discard the parser's error, because its message could quote a secret key.
         let backup = serde_json::from_str(body).ok();
         backup.filter(Self::is_valid).ok_or(FormatError::Damaged)
     }
@@ -106,7 +101,16 @@ impl Backup {
     }
 }
 
-/// Returns whether a file is neither empty nor the beginning of a backup.
+/// Returns the next field of a backup as text.
+fn next_field<'a>(fields: &mut impl Iterator<Item = &'a [u8]>) -> Result<&'a str, FormatError> {
+    fields
+        .next()
+        .and_then(|field| str::from_utf8(field).ok())
+        .ok_or(FormatError::Damaged)
+}
+
+/// Returns whether a file contains something other than a backup. Empty files and truncated backups
+/// don't count.
 pub(super) fn is_foreign(file: impl Read) -> bool {
     let mut start = Vec::new();
     file.take(MAGIC.len() as u64)
@@ -115,8 +119,8 @@ pub(super) fn is_foreign(file: impl Read) -> bool {
         || !MAGIC.starts_with(&start)
 }
 
-/// Returns whether a name is that of a file which the daemon would read from the policy directory
-/// itself.
+/// Returns whether the daemon would load a file with this name from the policy directory. Hidden
+/// files and names with a path separator are rejected.
 pub(super) fn is_policy_file(name: &str) -> bool {
     let is_plain = name.len() <= 255 && !name.starts_with('.') && !name.contains(['/', '\0']);
     is_plain && matches!(name.rsplit_once('.'), Some((_, "yaml" | "yml" | "json")))

@@ -1,4 +1,7 @@
-//! Waits for the end of the hold on a restored host, and tells the user what came of it.
+//! Brings a restored host back into service, and tells the user the outcome.
+//!
+//! A backup may be out of date, so a restored host is *on hold*: its containers stay disconnected
+//! until the other hosts have brought it up to date, or the user confirms that this is not needed.
 
 use std::time::{Duration, Instant};
 
@@ -12,27 +15,29 @@ use crate::{Env, Failure, Outcome, out};
 
 /// Exit status if the host is still on hold.
 const ON_HOLD: u8 = 2;
-/// Time for which the command waits for other hosts, which the user may just have started. Those
-/// that dial this one do so every 6 s.
+/// How long the command waits for other hosts, which the user may have only just started. Hosts
+/// that dial this one retry every 6 s.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time that the daemon gets to end the hold by itself after the last answer.
+/// Time that the daemon gets to resume service by itself after the last host has answered.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// Time that the daemon gets to reconnect the containers after the hold.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(200);
 
-/// What the user vouches for.
+/// What the user confirms about the cluster, so that a restored host can resume service without
+/// hearing from all other hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestoreConfirmation {
-    /// Nothing: only other hosts can end the hold.
+    /// Nothing is confirmed, so the host has to wait for answers from other hosts.
     None,
-    /// No host that this one trusts was revoked.
+    /// None of the hosts that the backup trusts has been revoked since.
     Members,
-    /// Moreover, the hosts that don't answer are lost.
+    /// As `Members`, and the hosts that don't answer are permanently gone.
     MembersAndLosses,
 }
 
-/// Waits for the other hosts, and ends the hold if the user's confirmation is enough for that.
+/// Waits for the other hosts to answer, and then puts this host back into service if the user's
+/// confirmation covers what is still unknown.
 ///
 /// # Errors
 /// If no daemon answers, this host is revoked or a clone, it stays on hold, or a container stays
@@ -80,7 +85,8 @@ async fn wait_for_containers() -> Outcome {
     bail!("The hold has ended, but some containers are still disconnected. Run 'weave doctor'.")
 }
 
-/// Returns the state of the hold once no further answer is likely; `None` if it has ended.
+/// Waits until no further host is likely to answer, and returns the progress of the restore.
+/// Returns `None` if the host is already back in service.
 async fn wait(env: &Env) -> Result<Option<RestoreProgress>, Failure> {
     let started = Instant::now();
     let mut last_awaited = started;
@@ -94,7 +100,8 @@ async fn wait(env: &Env) -> Result<Option<RestoreProgress>, Failure> {
             return Ok(None);
         };
 
-        // Hosts that have joined since the backup may still dial one that knows nobody.
+        // Keep waiting while answers are missing. Even if this host knows no peers, hosts that
+        // joined after the backup may still dial it.
         if hold.needs_force() {
             last_awaited = Instant::now();
         }

@@ -24,7 +24,7 @@ use crate::launch::layers::ConfigLayers;
 use crate::launch::saved;
 use crate::{Env, Failure, Outcome, need_root, out};
 
-/// File name that stands for standard input or output.
+/// File name that selects standard input or output.
 const STDIO: &str = "-";
 
 /// Writes a backup of this host to a file, or for `-` to standard output.
@@ -68,7 +68,8 @@ fn collect(env: &Env) -> Result<Backup, Failure> {
     };
 
     let directories = options.directories(&env.paths);
-    // The store is read first: the roster must know the signers of all its records.
+    // Read the store before the roster. The roster only grows, so it then includes the signer of
+    // every record in the snapshot.
     let store = StoreSnapshot::take(&store_file(&options, env)?).map_err(Failure::error)?;
 
     let mut credentials = host_key::load(&directories).map_err(|error| failure!("{error:#}"))?;
@@ -78,7 +79,8 @@ fn collect(env: &Env) -> Result<Backup, Failure> {
                 "An ephemeral host cannot be restored, so it needs no backup. Its replacement joins with the token."
             );
         }
-        // Only this host knows whether a token is withdrawn later.
+        // Leave out open invitations. If one is withdrawn later, a restore must not make it valid
+        // again.
         Some(ours) => ours.invitations.clear(),
         None if options.has_key => {
             bail!("The key of this host is lost. Run 'weave restore FILE' with an earlier backup.")
@@ -126,8 +128,8 @@ fn read_policies(directory: &Path) -> Result<BTreeMap<String, String>, Failure> 
         let name = entry.file_name().to_string_lossy().into_owned();
         let path = entry.path();
 
-        // The daemon ignores a file that other users can change, and a restore must not make it
-        // root's.
+        // Skip files that other users can modify. The daemon ignores them, and a restore would turn
+        // them into trusted files owned by root.
         if is_policy_file(&name)
             && path.is_file()
             && weave_os::trusted_path::check_trusted(&path).is_ok()
@@ -152,7 +154,8 @@ fn if_present<'a, T>(
     }
 }
 
-/// Replaces a file in one of the user's directories, where any fixed temporary name may be taken.
+/// Atomically writes a backup that only its owner can read, refusing to overwrite any other kind of
+/// file. The temporary name is random, because a fixed one may be taken in the user's directory.
 fn write_private(file: &Path, bytes: &[u8]) -> io::Result<()> {
     if file.symlink_metadata().is_ok_and(|found| !found.is_file()) {
         return Err(io::Error::other(

@@ -1,5 +1,8 @@
-//! Writes a backup to this host. All checks come first; a marker keeps the daemon from starting
-//! until the last file is written.
+//! `weave restore`: writes a backup to this host.
+//!
+//! The `Backup` is first validated and merged with any newer state that the host still has. Only
+//! then are files written. A marker file keeps the daemon from starting until the last one is in
+//! place.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, IsTerminal as _};
@@ -21,7 +24,7 @@ use super::{STDIO, read_policies, store_file, sync_directory_of};
 use crate::launch::{self, saved};
 use crate::{Env, Failure, Outcome, Paths, block_on, need_root, note, reset};
 
-/// File in the data directory that exists while a restore writes.
+/// Marker file that exists in the data directory while a restore is writing files.
 const MARKER: &str = "weave.restoring";
 const OTHER_HOST: &str = "This machine has the data of another host than the backup. To replace it, run 'weave reset --force' first.";
 
@@ -35,8 +38,8 @@ pub(crate) fn check_not_interrupted(paths: &Paths) -> Outcome {
     Ok(())
 }
 
-/// Restores this host from a file, or for `-` from standard input, and starts the daemon. The host
-/// is then on hold.
+/// Restores this host from a file, or from standard input if `file` is `-`, and starts the daemon.
+/// The containers stay disconnected until the restore is confirmed; see `finish`.
 ///
 /// # Errors
 /// If the backup is invalid or does not fit this host, a daemon runs, the disk fails, or the daemon
@@ -63,7 +66,7 @@ pub fn restore(file: &Path, env: &Env) -> Outcome {
     })
 }
 
-/// Adds to a failure that the host is as it was.
+/// Adds a line to a failure that tells the user that the host was not modified.
 fn unchanged(failure: Failure) -> Failure {
     failure!("{}\nNothing was changed.", failure.text)
 }
@@ -81,14 +84,15 @@ fn read(file: &Path) -> Result<Backup, FormatError> {
 /// Returns what to write: the backup, corrected by everything newer that this host still has.
 fn combine_with_host(mut backup: Backup, env: &Env) -> Result<Backup, Failure> {
     let options = &mut backup.options;
-    // A new machine lacks /etc/default/weave.
+    // A new machine has no /etc/default/weave, so save the options that came from there as given
+    // ones.
     options.given.entries.append(&mut options.managed.entries);
     let config = options.config()?;
     let directories = options.directories(&env.paths);
 
     let local_store = match StoreSnapshot::take(&store_file(options, env)?) {
         Err(error @ StoreError::Version(..)) => return Err(Failure::error(error)),
-        // A missing or damaged file is the usual reason for a restore.
+        // Ignore a missing or damaged store, as that is the usual reason for a restore.
         taken => taken.ok(),
     };
 
@@ -116,7 +120,8 @@ fn combine_with_host(mut backup: Backup, env: &Env) -> Result<Backup, Failure> {
         credentials.is_restored = true;
     }
 
-    // The password may have been changed to lock somebody out.
+    // Prefer the password that the host still has. It may have been changed since the backup to
+    // lock somebody out.
     if (SavedPassword { directories }).load().is_some() {
         backup.passwords.clear();
     }
@@ -139,7 +144,8 @@ fn peer_name_in(store: &StoreSnapshot) -> Option<weave_types::name::PeerName> {
     Some(store.load().ok()?.identity?.name)
 }
 
-/// Joins two rosters. Revocations are records, so none is lost.
+/// Merges the backup's roster into the local one. Revocations are entries of the roster, so the
+/// merge cannot undo any.
 fn merge_credentials(
     old: Option<Credentials>,
     local: Option<Credentials>,
@@ -160,26 +166,28 @@ fn merge_credentials(
 }
 
 fn write(backup: &Backup, env: &Env) -> Outcome {
-    let failed = |error: anyhow::Error| {
-        failure!("The restore is incomplete: {error:#}\nFix that, and run this command again.")
-    };
     let marker = env.paths.data_dir.join(MARKER);
     let store = store_file(&backup.options, env)?;
     let policy_dir = backup.options.config()?.policy_dir;
 
-    write_file(&marker, b"", 0o600).map_err(failed)?;
-    write_data(backup, &store, &backup.options.directories(&env.paths)).map_err(failed)?;
-    write_config(backup, &env.config_file).map_err(failed)?;
+    write_file(&marker, b"", 0o600).map_err(incomplete)?;
+    write_data(backup, &store, &backup.options.directories(&env.paths)).map_err(incomplete)?;
+    write_config(backup, &env.config_file).map_err(incomplete)?;
     write_policies(
         backup,
         &env.config_file.with_file_name("policy.restored"),
         &policy_dir,
     )
-    .map_err(failed)?;
+    .map_err(incomplete)?;
     saved::write(&env.paths, &backup.options)?;
 
     let removed = reset::remove(&marker).and_then(|()| sync_directory_of(&marker));
-    removed.map_err(|error| failed(error.into()))
+    removed.map_err(|error| incomplete(error.into()))
+}
+
+/// Returns the failure of a restore that has already written some files.
+fn incomplete(error: anyhow::Error) -> Failure {
+    failure!("The restore is incomplete: {error:#}\nFix that, and run this command again.")
 }
 
 fn write_data(backup: &Backup, store: &Path, directories: &[PathBuf]) -> anyhow::Result<()> {
@@ -189,7 +197,7 @@ fn write_data(backup: &Backup, store: &Path, directories: &[PathBuf]) -> anyhow:
         host_key::save(directories, credentials)?;
     }
 
-    // The password itself comes last: a repeated restore that finds it writes none of these files.
+    // Write the current password last. Once it exists, a repeated restore skips all password files.
     for (name, content) in backup.passwords.iter().rev() {
         for directory in directories.iter().rev() {
             replace_private(&directory.join(name), content)?;
@@ -219,8 +227,8 @@ fn write_config(backup: &Backup, file: &Path) -> anyhow::Result<()> {
     write_file(file, text.as_bytes(), 0o644)
 }
 
-/// Writes the policy files to `aside`. In the policy directory, they would replace the whole
-/// cluster's newer policies.
+/// Writes the backup's policy files to the directory `aside`, for the user to review. In the real
+/// policy directory, they would overwrite newer policies in the whole cluster.
 fn write_policies(backup: &Backup, aside: &Path, policy_dir: &Path) -> anyhow::Result<()> {
     if backup.policies.is_empty() {
         return Ok(());
@@ -231,8 +239,8 @@ fn write_policies(backup: &Backup, aside: &Path, policy_dir: &Path) -> anyhow::R
         write_file(&aside.join(name), text.as_bytes(), 0o644)?;
     }
 
-    // An empty directory would withdraw this host's policies, while a missing one leaves them in
-    // force.
+    // Remove the policy directory if it is empty. An empty directory would withdraw this host's
+    // policies, while a missing one leaves them in force.
     let _ = fs::remove_dir(policy_dir);
     note(&format!(
         "NOTE: the backup's policy files are in {}. Compare them with 'weave policy list', and move them to {}.",
@@ -242,7 +250,7 @@ fn write_policies(backup: &Backup, aside: &Path, policy_dir: &Path) -> anyhow::R
     Ok(())
 }
 
-/// Writes a file, and creates its directory for the same readers.
+/// Writes a file, creating its directory if necessary. The directory is private if the file is.
 fn write_file(file: &Path, content: &[u8], mode: u32) -> anyhow::Result<()> {
     let directory_mode = if mode == 0o600 { 0o700 } else { 0o755 };
     DirBuilder::new()

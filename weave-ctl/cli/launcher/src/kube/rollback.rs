@@ -4,12 +4,13 @@
 //!
 //! The node changes hands in two steps:
 //!
-//! 1. weave's forwarding is removed, and Weave Net gets the current addresses, without which it
-//!    refuses to start.
-//! 2. weave's policy filters stay until `weave-npc` isolates the same pods, because that starts
-//!    with all pods open.
+//! 1. weave's forwarding is removed, and the current addresses are exported. Weave Net refuses to
+//!    start without them.
+//! 2. weave's policy filters are removed once `weave-npc` isolates the same pods. They are needed
+//!    until then, because `weave-npc` starts with all pods open.
 //!
-//! Each step can be repeated, and the node itself shows which one is due.
+//! `NodeRollback` stores no progress. Each step can be repeated, and the state of the node shows
+//! which one is next.
 
 use std::path::Path;
 use std::time::Duration;
@@ -46,15 +47,15 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Mount point of the file system in which weave pins its programs.
 const BPF_FS: &str = "/sys/fs/bpf";
 
-/// Result of one look at the node.
+/// Result of one attempt to advance the rollback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RollbackProgress {
     /// Nothing is to be done until a pod changes.
     Idle,
     /// Work remains.
     Waiting,
-    /// `weave-npc` seems to have caught up. A second look has to confirm that, because it takes
-    /// several commands to enter one pod into its sets.
+    /// `weave-npc` seems to have caught up. A second check has to confirm this, because `weave-npc`
+    /// needs several commands to add one pod to its IP sets.
     Confirming,
 }
 
@@ -84,8 +85,8 @@ pub async fn run(env: &Env) -> Outcome {
     }
 }
 
-/// Finds what the Node object doesn't show. `kubectl weave migrate` starts this pod before it
-/// touches Weave Net.
+/// Checks the requirements that are not visible in the Node object. `kubectl weave migrate` starts
+/// this pod first, so a failure here stops the migration before Weave Net is touched.
 fn check_node() -> Result<()> {
     let is_mounted = statfs(BPF_FS).is_ok_and(|found| found.filesystem_type() == BPF_FS_MAGIC);
     ensure!(
@@ -125,8 +126,8 @@ impl NodeRollback<'_> {
 
     async fn step(&self, previous: RollbackProgress) -> Result<RollbackProgress> {
         let paths = &self.env.paths;
-        let holds_addresses = placeholder::is_installed(&paths.data_dir);
-        if !holds_addresses && !pins::is_enabled(&paths.bpf_dir) {
+        let owns_addresses = placeholder::is_installed(&paths.data_dir);
+        if !owns_addresses && !pins::is_enabled(&paths.bpf_dir) {
             return Ok(RollbackProgress::Idle);
         }
 
@@ -136,7 +137,7 @@ impl NodeRollback<'_> {
         };
         let _keeps_daemon_out = DaemonLock::acquire(&paths.run_dir)?;
 
-        if holds_addresses {
+        if owns_addresses {
             self.hand_over(weave_net).await?;
             note("Weave Net has the current addresses of this node, and can start");
             return Ok(RollbackProgress::Waiting);
@@ -158,7 +159,8 @@ impl NodeRollback<'_> {
         Ok(RollbackProgress::Idle)
     }
 
-    /// Prepares the node for Weave Net. The data come last, because they let it start.
+    /// Prepares the node for Weave Net. The state file is exported last, because Weave Net starts
+    /// as soon as it can read that file.
     async fn hand_over(&self, weave_net: &Pod) -> Result<()> {
         let Env { paths, bridge, .. } = self.env;
         let daemon = weave_net
@@ -177,7 +179,8 @@ impl NodeRollback<'_> {
             self.remove_policy().await?;
         }
 
-        // After a reboot there is no bridge, and Weave Net creates all its devices itself.
+        // Skip this if there is no bridge, as after a reboot. Weave Net then creates all its
+        // devices itself.
         if self.nl.find_link(bridge).await?.is_some() {
             let wants_fast_datapath = uses_fast_datapath(daemon);
             let mode = migration::to_weave_net(&self.nl, bridge, !wants_fast_datapath).await?;
@@ -188,7 +191,8 @@ impl NodeRollback<'_> {
             }
 
             migration::ensure_capture_port(&self.nl, bridge).await?;
-            // Packets for Services meet their sender's egress rules where they leave the bridge.
+            // Keep enforcing egress rules on packets for Services, which are checked as they leave
+            // the bridge.
             guard_exit(&paths.bpf_dir, migration::CAPTURE)?;
         }
 
@@ -211,16 +215,16 @@ impl NodeRollback<'_> {
         Ok(mesh_ports::clear(self.nl.ns()).await?)
     }
 
-    /// Removes all that [`Self::remove_forwarding`] has left. The pins come last, because they show
-    /// that work remains.
+    /// Removes everything that [`Self::remove_forwarding`] has left. The BPF pins are removed last,
+    /// because their presence is what shows that this step is unfinished.
     async fn remove_policy(&self) -> Result<()> {
         reset::remove_filters_and_rules(&self.nl, &self.env.bridge).await?;
 
         for port in self.nl.links_where(|link| is_port(&link.name)).await? {
             bandwidth::set(&self.nl, &port, BandwidthLimits::default()).await?;
 
-            // At the next migration, the mark would look like rules that were lost, and close the
-            // pod.
+            // Clear the mark that says that the pod has policy rules. After another migration,
+            // weave would conclude that the rules were lost, and block the pod's traffic.
             DeviceMark::Restricted.set(&self.nl, &port, false).await?;
         }
 

@@ -1,5 +1,5 @@
-//! Values in the configuration file that are well-formed, but can't work. Flags alone are not
-//! refused: scripts for Weave Net expect the daemon's own warnings and errors.
+//! Rejects values in the configuration file that are well-formed but can't work together. Conflicts
+//! between flags alone are left to the daemon, because scripts for Weave Net expect its messages.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -14,14 +14,9 @@ use super::options::{InvalidLaunchConfig, http_addresses, invalid, split_port};
 
 const ANY_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
-/// Fails at the first conflict in which the file has a part.
+/// Fails at the first conflict that involves an option from the configuration file.
 pub(super) fn check(options: &LaunchOptions, effective: &Layer) -> Result<(), InvalidLaunchConfig> {
-    let is_in_file = |key: &str| {
-        let entry = effective.entries.get(key);
-        entry.is_some_and(|entry| matches!(entry.origin, OptionOrigin::File { .. }))
-    };
-
-    if is_in_file("docker-api")
+    if is_in_file(effective, "docker-api")
         && let Some(api) = &options.docker_api
         && EngineAddress::parse(api.as_str()).is_none()
     {
@@ -31,7 +26,7 @@ pub(super) fn check(options: &LaunchOptions, effective: &Layer) -> Result<(), In
         ));
     }
 
-    if (is_in_file("mtu") || is_in_file("ipalloc-range6"))
+    if (is_in_file(effective, "mtu") || is_in_file(effective, "ipalloc-range6"))
         && options.ipv6().is_some()
         && let Mtu::Bytes(bytes) = options.config.mtu
         && u32::from(bytes) < MIN_MTU
@@ -43,7 +38,9 @@ pub(super) fn check(options: &LaunchOptions, effective: &Layer) -> Result<(), In
     let all = listeners(options);
     for (index, (key, listener)) in all.iter().enumerate() {
         for (other_key, other) in all.iter().take(index) {
-            if listener.collides_with(other) && (is_in_file(key) || is_in_file(other_key)) {
+            if listener.collides_with(other)
+                && (is_in_file(effective, key) || is_in_file(effective, other_key))
+            {
                 let reason = format!(
                     "{key} and {other_key} use the same port or socket: change one of them"
                 );
@@ -53,6 +50,12 @@ pub(super) fn check(options: &LaunchOptions, effective: &Layer) -> Result<(), In
     }
 
     Ok(())
+}
+
+/// Returns whether an option's effective value comes from the configuration file.
+fn is_in_file(effective: &Layer, key: &str) -> bool {
+    let entry = effective.entries.get(key);
+    entry.is_some_and(|entry| matches!(entry.origin, OptionOrigin::File { .. }))
 }
 
 enum ConfiguredListener {

@@ -13,8 +13,9 @@ use super::options::{InvalidLaunchConfig, invalid};
 
 /// Start of Weave Net's messages about these options.
 const CANNOT_START: &str = "Unable to start dns server";
-/// Values that replace unusable ones.
+/// Timeout for upstream servers if the configured one is zero.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Resolver configuration that is used if the configured file does not exist.
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 /// Checks the options; `None` if WeaveDNS is disabled.
@@ -28,7 +29,8 @@ pub(super) fn checked(config: &Config) -> Result<Option<DnsOptions>, InvalidLaun
         domain.push('.');
     }
     LocalDomain::new(&domain, config.dns_ttl).map_err(|e| invalid_domain(e.to_string()))?;
-    // The domain is passed on in tokens, and by `dns-args` to the command line of Docker.
+    // Also require a valid host name, because the domain ends up in join tokens and, through
+    // `dns-args`, on Docker's command line.
     domain
         .parse::<Hostname>()
         .map_err(|e| invalid_domain(e.to_string()))?;
@@ -47,8 +49,8 @@ pub(super) fn checked(config: &Config) -> Result<Option<DnsOptions>, InvalidLaun
     } else if path.exists() || config.resolv_conf == RESOLV_CONF {
         (Some(path), None)
     } else {
-        // A path that does not exist here may come from a script for Weave Net 2, which ran in a
-        // container.
+        // Fall back to the default file. The path may come from a script for Weave Net 2, where it
+        // referred to a file inside Weave Net's container.
         (Some(RESOLV_CONF.into()), Some(path))
     };
 
@@ -57,7 +59,7 @@ pub(super) fn checked(config: &Config) -> Result<Option<DnsOptions>, InvalidLaun
         listen,
         redirected_port: None,
         ttl: config.dns_ttl,
-        // As in Weave Net, 0 stands for a default.
+        // As in Weave Net, 0 selects the default.
         fallback_timeout: if timeout.is_zero() {
             FALLBACK_TIMEOUT
         } else {

@@ -85,7 +85,7 @@ impl StartArgs {
 
     fn launch(self, env: &Env, entry: &ClusterEntryMode, lock: File) -> Outcome {
         let mut args = LaunchArgs::new(self.flags, self.foreground);
-        // Without the token, only the saved peers lead to the cluster.
+        // Without a token, the saved peers are the only way to find the cluster, so resume them.
         args.mode.resume = matches!(entry, ClusterEntryMode::Rejoin);
         super::start::run(args, env, &[], Some(entry), Some(lock))
     }
@@ -104,7 +104,7 @@ pub(crate) fn wait_for_other_commands(env: &Env) -> Result<File, Failure> {
 fn check_unchanged(wanted: &ConfigLayers, env: &Env) -> Outcome {
     let running = saved::read(&env.paths)?.unwrap_or_default();
     let mut changes = wanted.changes_since(&running)?;
-    // While a daemon runs, WEAVE_HTTP_ADDR only says how to reach it.
+    // Ignore WEAVE_HTTP_ADDR: while a daemon runs, it only tells commands how to reach that daemon.
     changes.entries.retain(|key, entry| {
         key != "http-addr" || !matches!(entry.origin, OptionOrigin::Variable { .. })
     });
@@ -122,7 +122,7 @@ fn check_unchanged(wanted: &ConfigLayers, env: &Env) -> Outcome {
 
 /// Returns the cluster of the running daemon; `None` if that has no host keys.
 fn running_cluster(env: &Env) -> Result<Option<hosts::Cluster>, Failure> {
-    // The daemon may have started after this command, and at another address.
+    // Look up the daemon's address again, as the daemon may have started after this command did.
     let mut env = env.clone();
     env.follow_daemon();
     let cluster = block_on(env.client().report())?.cluster;
@@ -186,9 +186,10 @@ pub fn join(start: StartArgs, words: &[String], env: &Env) -> Outcome {
         None => read_token(&layers, env)?,
     };
 
-    // The token is read first, so that a prompt does not block other commands.
+    // Take the lock only after reading the token, so that a prompt does not block other commands.
     let lock = wait_for_other_commands(env)?;
-    // Another `join` may have saved the cluster's settings meanwhile.
+    // Reload the configuration, because another `join` may have saved the cluster's settings
+    // meanwhile.
     let layers = start.layers(env)?;
     if DaemonLock::holder(&env.paths.run_dir).is_none() {
         return start.launch(env, &entry, lock);
@@ -208,8 +209,8 @@ pub fn join(start: StartArgs, words: &[String], env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Fails if the running daemon is that of an ephemeral host which gets no lease, and so may have
-/// been removed.
+/// Fails if this is an ephemeral host that cannot obtain a lease, which suggests that it was
+/// removed from the cluster.
 fn check_lease(env: &Env) -> Outcome {
     let deadline = Instant::now() + LEASE_TIMEOUT;
     while let Some(lease) = running_cluster(env)?.and_then(|cluster| cluster.lease)
@@ -227,7 +228,8 @@ fn check_lease(env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Returns the token among the arguments, which may be all words of the line that `invite` prints.
+/// Extracts the token from the arguments. The user may have pasted the whole command line that
+/// `invite` prints.
 fn token_argument(words: &[String]) -> Result<Option<JoinToken>, Failure> {
     let words: Vec<_> = words
         .iter()
@@ -235,7 +237,7 @@ fn token_argument(words: &[String]) -> Result<Option<JoinToken>, Failure> {
         .filter(|word| *word != "-")
         .collect();
     if !words.iter().all(|word| word.contains(TOKEN_PREFIX)) {
-        // The word is not quoted, because it may be part of a token.
+        // Don't echo the argument in the error, because it may be part of a secret token.
         bail!(
             "'weave join' takes a token, not an address. Run 'weave invite' on an admin to get one; it begins with {TOKEN_PREFIX}."
         );
@@ -248,8 +250,8 @@ fn token_argument(words: &[String]) -> Result<Option<JoinToken>, Failure> {
     }
 }
 
-/// Reads the token from its file, or from standard input. A member may have deleted or emptied the
-/// file.
+/// Reads the token from its file, or from standard input. A host that has already joined needs no
+/// token, so its file may be missing or empty.
 fn read_token(layers: &ConfigLayers, env: &Env) -> Result<ClusterEntryMode, Failure> {
     let file = layers
         .config()?
@@ -284,8 +286,8 @@ fn is_missing_or_empty(path: &Path) -> bool {
     }
 }
 
-/// Checks each argument that contains a token. The parser would take an invitation that begins with
-/// `--` for a flag.
+/// Validates each argument that contains a token. This runs before clap, which would treat a
+/// malicious invitation that begins with `--` as a flag.
 ///
 /// # Errors
 /// If a token is damaged, or comes with other words.
@@ -320,7 +322,7 @@ fn print_recovery_key(key: &SecretKey) {
 }
 
 impl ClusterEntryMode {
-    /// Returns the settings that the cluster has so far, and tells the user.
+    /// Returns the cluster-wide settings from the join token, and shows them to the user.
     pub(super) fn settings(&self) -> Result<Layer, Failure> {
         let mut layer = Layer::default();
         let Self::Join(token) = self else {
@@ -330,7 +332,7 @@ impl ClusterEntryMode {
             layer.set(setting.name(), &[setting.value()], OptionOrigin::Cluster)?;
         }
 
-        // `init` sets the default subnet by itself.
+        // Don't mention the default subnet, because `init` sets it automatically.
         let mut chosen = layer.clone();
         chosen.entries.remove("ipalloc-default-subnet");
         if !chosen.entries.is_empty() {
@@ -340,17 +342,16 @@ impl ClusterEntryMode {
         Ok(layer)
     }
 
-    /// Gives this host a key and saves it. Returns the peers to dial. After an error nothing has
-    /// changed.
+    /// Gives this host a key and saves it. Returns the peers to dial. If this fails, the host is
+    /// unchanged.
     pub(super) fn enter(&self, options: &LaunchOptions) -> Result<Vec<String>, Failure> {
-        let failed = |error: anyhow::Error| failure!("ERROR: {error:#}");
         let directories = &options.saved_password.directories;
-        let saved = host_key::load(directories).map_err(failed)?;
+        let saved = host_key::load(directories).map_err(error_with_causes)?;
         let roster = saved.as_ref().map(|saved| &saved.roster);
         let own = saved.as_ref().and_then(|saved| saved.own());
 
         match (self, own.zip(roster)) {
-            // An earlier attempt has got this far.
+            // An earlier attempt has already joined this cluster, so don't redeem the token again.
             (Self::Join(token), Some((own, roster)))
                 if own.is_member() && roster.root().fingerprint() == token.cluster =>
             {
@@ -383,39 +384,53 @@ impl ClusterEntryMode {
             _ => {}
         }
 
-        weave_daemon::check_options(options).map_err(failed)?;
+        self.enter_with_new_key(options)
+    }
+
+    /// Generates a key, and creates the cluster or redeems the token with it. Returns the peers to
+    /// dial.
+    fn enter_with_new_key(&self, options: &LaunchOptions) -> Result<Vec<String>, Failure> {
+        weave_daemon::check_options(options).map_err(error_with_causes)?;
         let key = SecretKey::generate();
         let host = Applicant {
-            name: host_key::name_for_new_key(options).map_err(failed)?,
+            name: host_key::name_for_new_key(options).map_err(error_with_causes)?,
             nickname: options.nickname.clone(),
-        };
-        let save = |roster| {
-            host_key::save(directories, &Credentials::new(key.clone(), roster))
-                .map_err(|error| failed(error.context("cannot save this host's key")))
         };
 
         let Self::Join(token) = self else {
             let recovery = SecretKey::generate();
-            let roster = Roster::create(&recovery, (key.public(), host));
-            save(roster.ok_or_else(|| Failure::error("The nickname is not valid."))?)?;
+            let roster = Roster::create(&recovery, (key.public(), host))
+                .ok_or_else(|| Failure::error("The nickname is not valid."))?;
+            save_credentials(options, &key, roster)?;
             print_recovery_key(&recovery);
             return Ok(Vec::new());
         };
 
         progress("Asking the host that issued the token...");
         let (roster, address) = block_on(redeem(token, &key, host, options))?;
-        save(roster)?;
+        save_credentials(options, &key, roster)?;
 
-        // All addresses make one direct peer, so that the host finds the issuer from other places
-        // too.
+        // Save all of the issuer's addresses as one peer, starting with the one that worked, so
+        // that this host can still find the issuer from another network.
         let mut addresses = token.addresses.clone();
         addresses.sort_by_key(|other| *other != address);
         Ok(vec![addresses.join(",")])
     }
 }
 
-/// Finds the issuer at any of its addresses, and uses the token there. Returns the roster, and that
-/// address.
+fn error_with_causes(error: anyhow::Error) -> Failure {
+    failure!("ERROR: {error:#}")
+}
+
+fn save_credentials(options: &LaunchOptions, key: &SecretKey, roster: Roster) -> Outcome {
+    let credentials = Credentials::new(key.clone(), roster);
+
+    host_key::save(&options.saved_password.directories, &credentials)
+        .map_err(|error| error_with_causes(error.context("cannot save this host's key")))
+}
+
+/// Tries all addresses of the token's issuer in parallel, and redeems the token at the first that
+/// answers. Returns the cluster's roster and that address.
 async fn redeem(
     token: &JoinToken,
     key: &SecretKey,

@@ -1,4 +1,8 @@
 //! Command line of `weave launch`. Values have the syntax of Weave Net's flags (cli.md 5).
+//!
+//! `LaunchArgs` is the whole command line. Its `Flags` become a layer of the configuration, while
+//! its `Mode` applies to one launch only. The functions at the end make clap accept Weave Net's
+//! syntax and produce Weave Net's error messages.
 
 use std::error::Error as _;
 
@@ -131,7 +135,8 @@ impl LaunchArgs {
             || !env.password.is_empty()
     }
 
-    /// Returns who keeps the settings of this daemon, if that is Kubernetes or Docker.
+    /// Returns Kubernetes or Docker if one of them manages this daemon and passes its settings at
+    /// each start.
     pub(super) fn manager(&self) -> Option<OptionOrigin> {
         if self.mode.kubernetes {
             return Some(OptionOrigin::Kubernetes);
@@ -142,8 +147,8 @@ impl LaunchArgs {
             .map(|_| OptionOrigin::DockerPlugin)
     }
 
-    /// Returns whether a token stands in the place of a peer, where it would be logged and looked
-    /// up in DNS.
+    /// Returns whether a join token was given as a peer by mistake. It would then be logged and
+    /// leaked in a DNS lookup.
     pub(crate) fn has_token(&self) -> bool {
         self.mode
             .peers
@@ -202,8 +207,8 @@ fn error_context(error: &clap::Error, kind: ContextKind) -> String {
     }
 }
 
-/// Error about a wrong flag, with the text of Weave Net's daemon and the exit status of its `weave`
-/// script.
+/// Converts clap's error about a flag into the message of Weave Net's daemon, with the exit status
+/// of Weave Net's `weave` script.
 pub fn flag_error(error: &clap::Error, command: &str) -> Failure {
     // clap shows the flag as `--port <PORT>` or `--no-discovery[=<NO_DISCOVERY>]`.
     let shown = error_context(error, ContextKind::InvalidArg);
@@ -215,7 +220,7 @@ pub fn flag_error(error: &clap::Error, command: &str) -> Failure {
         .or_else(|| choices_hint(error))
         .unwrap_or_else(|| "invalid syntax".to_owned());
 
-    // Weave Net has a text of its own for this flag (cli.md 6).
+    // Weave Net has a special message for this flag, which scripts may expect (cli.md 6).
     if flag == "--trusted-subnets" && error.kind() == ErrorKind::ValueValidation {
         return super::options::fatal(format!(
             "Unable to parse trusted subnets: {reason}. Give {flag} as 10.0.1.0/24,10.0.2.0/24."

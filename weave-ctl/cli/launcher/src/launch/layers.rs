@@ -1,5 +1,9 @@
 //! The sources of this host's configuration, in the order of their precedence
 //! (docs/reference/configuration.md).
+//!
+//! `ConfigLayers` keeps the sources apart, so that they can be saved between launches and each
+//! option can be traced to its origin. It also checks whether a change is safe for a host that has
+//! already run.
 
 use std::path::{Path, PathBuf};
 
@@ -23,13 +27,14 @@ pub struct ConfigLayers {
     pub(crate) file: Layer,
     /// Variables and flags of this and of earlier launches, and `weave options set`.
     pub(crate) given: Layer,
-    /// Settings that Kubernetes, Docker or systemd passes at each start. One that is removed there
-    /// must not come back.
+    /// Settings that Kubernetes, Docker or systemd passes at each start. They are replaced as a
+    /// whole, so that a setting that is removed there does not persist here.
     pub(crate) managed: Layer,
-    /// Whether the host has a key, so that its options alone never start an open cluster.
+    /// Whether the host has a key. This is saved with the options so that, if the key is lost, they
+    /// cannot start a cluster without authentication.
     pub(crate) has_key: bool,
-    /// Content of the file with which a restart or an unattended start has failed. Only a command
-    /// tries it again.
+    /// Content of the configuration file with which a restart or an unattended start has failed.
+    /// Unattended starts skip this content, and only an explicit command retries it.
     pub(crate) failed_file: Option<Layer>,
 }
 
@@ -52,7 +57,8 @@ impl ConfigLayers {
     pub(super) fn resolve(&self) -> Result<ResolvedConfig, Failure> {
         let resolved = weave_config::resolve(&self.in_order()).map_err(Failure::error)?;
 
-        // An option of a later version may protect the host, so it is not dropped silently.
+        // Refuse saved options that only a newer version knows. They may be security settings, so
+        // silently dropping them would be unsafe.
         let known = serde_json::to_value(&resolved.config).map_err(Failure::error)?;
         let mut saved = self.cluster.entries.keys().chain(self.given.entries.keys());
         if let Some(key) = saved.find(|key| known.get(key).is_none()) {
@@ -87,7 +93,7 @@ impl ConfigLayers {
         saved::directories(paths, data_dir.map(Path::new))
     }
 
-    /// Returns the options that have another value than in `running`, and concern the daemon.
+    /// Returns the daemon's options whose values differ from those in `running`.
     pub(crate) fn changes_since(&self, running: &Self) -> Result<Layer, Failure> {
         let before = running.effective()?;
         let mut changes = self.effective()?;
@@ -97,8 +103,9 @@ impl ConfigLayers {
         Ok(changes)
     }
 
-    /// Fails if a host that has run with `running` would lose its addresses, its containers or its
-    /// key, or would silently keep its old password.
+    /// Checks that it is safe to switch from `running` to this configuration. Fails if the host
+    /// would lose its addresses, its containers or its key, or would silently keep its old
+    /// password.
     pub(crate) fn check_change(&self, running: &Self) -> Outcome {
         for (key, entry) in self.changes_since(running)?.entries {
             if key == "password-file"
@@ -151,13 +158,14 @@ impl ConfigLayers {
         notes
     }
 
-    /// Warns about the variables of this command that ask for other values. A restart never applies
-    /// them, because a package upgrade would then take its options from the shell that it happens
-    /// to run in.
+    /// Warns about environment variables of this command that differ from the saved configuration.
+    /// A restart never applies them, because a package upgrade would then take its options from
+    /// whichever shell it happens to run in.
     pub(crate) fn warn_of_ignored_variables(&self, env: &Env) -> Outcome {
         let effective = self.effective()?;
         for (key, entry) in env.layer()?.entries {
-            // WEAVE_HTTP_ADDR says how to reach the running daemon.
+            // WEAVE_HTTP_ADDR is exempt, because it only tells this command how to reach the
+            // daemon.
             if key != "http-addr" && effective.value(&key) != Some(&entry.value) {
                 note(&format!(
                     "WARNING: a restart ignores {}. To apply it: weave options set --{key}={}",
@@ -176,10 +184,11 @@ impl ConfigLayers {
         Ok(())
     }
 
-    /// Leaves the upper half of a new cluster's range to named networks, unless a default subnet is
-    /// given.
+    /// Reserves the upper half of a new cluster's range for named networks, by making the lower
+    /// half the default subnet. An explicit default subnet takes precedence.
     pub(super) fn reserve_pool(&mut self) -> Outcome {
-        // As on the hosts that join, the pool must outlast a launch without `--resume`.
+        // Store an explicit subnet as a cluster setting, as joining hosts do. It then survives a
+        // launch without `--resume`, which drops the given options.
         if let Some(given) = self.given.entries.get("ipalloc-default-subnet") {
             self.cluster.set(
                 "ipalloc-default-subnet",
@@ -238,12 +247,15 @@ mod tests {
                 .given
                 .set(key, &[value.to_owned()], OptionOrigin::CommandLine)
                 .unwrap();
+
             layers.reserve_pool().unwrap();
             layers.given = Layer::default();
+
             let shared = layers.shared().unwrap();
             let subnet = shared
                 .iter()
-                .find(|one| matches!(one, ClusterSetting::DefaultSubnet(_)));
+                .find(|setting| matches!(setting, ClusterSetting::DefaultSubnet(_)));
+
             assert_eq!(
                 subnet.map(ClusterSetting::value).as_deref(),
                 expected,

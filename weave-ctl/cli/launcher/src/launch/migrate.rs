@@ -55,7 +55,7 @@ struct WeaveNet {
     container: String,
     is_running: bool,
     db_prefix: String,
-    /// Its options, without the user's changes.
+    /// The flags that the container was started with, without the user's overrides.
     flags: Layer,
 }
 
@@ -101,11 +101,12 @@ impl Migration {
         args.foreground = Some(false);
         args.mode.resume = false;
         if args.mode.peers.is_empty() {
-            // Unlike the container's arguments, these include `weave connect` and `weave forget`.
+            // Use the saved peers. Unlike the container's arguments, they reflect later `weave
+            // connect` and `weave forget` commands.
             args.mode.peers = state.direct_peers;
         }
 
-        // Weave Net takes an empty `--password` for a missing one, and then reads `WEAVE_PASSWORD`.
+        // Like Weave Net, treat an empty `--password` as unset, and fall back to `WEAVE_PASSWORD`.
         args.password.take_if(|password| password.is_empty());
         if args.password.is_none() && args.password_file().is_none() {
             args.password = container.password();
@@ -120,7 +121,8 @@ impl Migration {
 
         let layers = plan::configure(&mut args, env, None)?.layers;
         let options = for_launch(&args, &layers, env)?;
-        // Only now is it known whether DOCKER_HOST is Weave Net's proxy, which is about to end.
+        // Switch to the daemon's Docker address. DOCKER_HOST may point at Weave Net's proxy, which
+        // is about to stop, and only the full options reveal that.
         if let Some(docker) = &options.docker_api {
             old.docker.clone_from(docker);
         }
@@ -179,7 +181,8 @@ impl Migration {
             )
         });
         if let Err(failure) = copied.and_then(|()| start::launch(self.args, env, &[])) {
-            // With this status, a concurrent command has started the daemon.
+            // Don't restart Weave Net if it wasn't running, or if a concurrent command has started
+            // weave.
             if !old.is_running || failure.code == start::RUNNING {
                 return Err(failure);
             }
@@ -217,7 +220,8 @@ impl Migration {
             return Ok(false);
         }
 
-        // Weave Net must remain if the daemon is about to fail.
+        // Check that the daemon answers first, so that Weave Net is not removed while weave is
+        // failing.
         block_on(within(TIMEOUT, env.client().report()))?;
         clean_up(&docker, name).map(|()| true)
     }
@@ -253,8 +257,8 @@ impl WeaveNet {
         (self.is_running && !address.is_empty()).then_some(address)
     }
 
-    /// Saves the report for the daemon to import, because Weave Net has its DNS names only in
-    /// memory. Returns this host's.
+    /// Saves Weave Net's report for the new daemon to import, because Weave Net keeps its DNS names
+    /// only in memory. Returns the names that this host has registered.
     fn save_names(&self, data_dir: &Path, env: &Env) -> Result<Vec<DnsEntry>, Failure> {
         let Some(address) = self.control_address() else {
             return Ok(Vec::new());
@@ -323,8 +327,8 @@ pub(crate) fn parse(words: &[String]) -> Result<LaunchArgs, Failure> {
         .map_err(|error| flag_error(&error, "migrate"))
 }
 
-/// Removes the defaults that Weave Net's script spells out. As flags, they would override the
-/// configuration file for good, and turn off what weave chooses by itself.
+/// Removes the flags with which Weave Net's script merely spells out defaults. If they were kept,
+/// they would permanently override the configuration file, and disable weave's automatic choices.
 fn drop_defaults(flags: &mut Layer, env: &Env) -> Outcome {
     let otherwise = ConfigLayers::current(env)?.effective()?;
     let docker_bridge = flags
@@ -360,7 +364,7 @@ fn drop_defaults(flags: &mut Layer, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Finds obstacles on this host while Weave Net still runs.
+/// Checks this host for anything that would make the migration fail, before Weave Net is stopped.
 fn check_host(options: &LaunchOptions, old: &WeaveNet) -> Outcome {
     proxy::check_tls(&options.proxy, options.docker_api.as_ref())?;
     block_on(check_bridge(&options.config.weave_bridge))?;

@@ -1,4 +1,4 @@
-//! Validation of the configuration, in the order of cli.md 6.
+//! Validates the configuration. The checks run in the same order as Weave Net's (cli.md 6).
 //!
 //! [`checked`] turns the layers of the configuration into the daemon's options. A mistake is
 //! reported as an [`InvalidLaunchConfig`], which names the options involved so that the message can
@@ -66,13 +66,13 @@ pub(super) fn for_launch(
 /// Reason why a configuration can't work.
 #[derive(Debug)]
 pub(super) struct InvalidLaunchConfig {
-    /// Options that cause it, the likeliest culprit first.
+    /// The options involved, starting with the most likely culprit.
     keys: Vec<&'static str>,
     reason: String,
     /// Weave Net's text, if it differs. Scripts that pass flags may look for it.
     weave_net_reason: Option<String>,
-    /// Whether Weave Net's script reports this rather than its daemon, and so without the prefix of
-    /// [`fatal`].
+    /// Whether this error came from Weave Net's shell script rather than its daemon. Such messages
+    /// don't get the prefix that [`fatal`] adds.
     is_from_script: bool,
 }
 
@@ -103,8 +103,8 @@ impl InvalidLaunchConfig {
         }
     }
 
-    /// Returns the message, which begins with the line at fault if a file has set one of the
-    /// options.
+    /// Builds the error message. If one of the options comes from the configuration file, the
+    /// message starts with that line's location.
     pub(super) fn explain(self, effective: &Layer) -> Failure {
         let mut entries = self
             .keys
@@ -261,7 +261,7 @@ pub(super) fn split_port(address: &str) -> Option<(&str, u16)> {
     Some((host, port.parse().ok()?))
 }
 
-/// Checks the syntax of the values that only the daemon uses.
+/// Checks the syntax of the HTTP listen addresses and of the bridge's name.
 fn check_names(config: &Config) -> Result<(), InvalidLaunchConfig> {
     for (key, address) in http_addresses(config) {
         if !(address.is_empty() || address.starts_with('/') || split_port(address).is_some()) {

@@ -1,5 +1,8 @@
 //! Password of `weave launch`: reads and validates it, and passes it to the daemon so that other
 //! users cannot see it (cli.md 4.3).
+//!
+//! `choose` picks the password from the flags, the environment or a file. If none is given, `keep`
+//! falls back to the saved one, so that a host never drops its encryption by accident.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -23,8 +26,8 @@ use crate::{Env, Failure, block_on, note};
 
 /// File from which the daemon reads its password.
 pub(super) const STDIN: &str = "/dev/stdin";
-/// Maximum length of a password in bytes. With a newline it fits into every pipe before anything is
-/// read.
+/// Maximum length of a password in bytes. With its newline it fits into any pipe's buffer, so
+/// writing it never blocks.
 const MAX_LENGTH: usize = 4095;
 
 /// Password from the flags, the variable or the configured file, in this order; `None` if it is
@@ -34,8 +37,8 @@ pub(super) fn choose(
     options: &LaunchOptions,
     env: &Env,
 ) -> Result<Option<Password>, Failure> {
-    // An option after a peer would be taken for a peer, looked up as a host name, and printed as
-    // unknown.
+    // After the first peer, every argument is parsed as a peer. The password would then be looked
+    // up as a host name and printed in the error.
     if args.mode.peers.iter().any(|peer| is_password_option(peer)) {
         return Err(fatal(
             "--password and --password-file must come before the peers.",
@@ -54,7 +57,8 @@ pub(super) fn choose(
         (None, None) => return configured(options),
     };
 
-    // Arguments that are not UTF-8 contain this replacement character.
+    // Invalid UTF-8 in arguments has been replaced by U+FFFD, which would silently alter the
+    // password.
     if args.password.is_some()
         && password
             .as_bytes()
@@ -75,7 +79,8 @@ pub(super) fn choose(
     Ok(Some(password).filter(|password| !password.is_empty()))
 }
 
-/// Reads the configured password file. The saved copy of the password replaces a file that is lost.
+/// Reads the configured password file. If the file is unusable but a saved password exists, this
+/// warns and returns `None`, so that the saved one is used.
 fn configured(options: &LaunchOptions) -> Result<Option<Password>, Failure> {
     let Some(file) = &options.config.password_file else {
         return Ok(None);
@@ -95,8 +100,8 @@ fn configured(options: &LaunchOptions) -> Result<Option<Password>, Failure> {
     Ok(Some(password))
 }
 
-/// Checks that a later launch may read its password from this file. Another user who can replace it
-/// could choose the password.
+/// Checks that later launches can safely read their password from this file. It must be a regular
+/// file that no other user can replace, since that user could otherwise choose the password.
 pub(super) fn check_lasting(path: &Path) -> io::Result<()> {
     let is_descriptor = [STDIN, "/dev/fd", "/proc"]
         .iter()
@@ -109,8 +114,8 @@ pub(super) fn check_lasting(path: &Path) -> io::Result<()> {
     weave_os::trusted_path::check_trusted(path)
 }
 
-/// Uses the saved password if none was given, or one that `password change` has replaced. Returns a
-/// message about this.
+/// Falls back to the saved password if none was given, or if `weave password change` has replaced
+/// the given one. Returns a message for the user if there is something to tell.
 ///
 /// # Errors
 /// Fails if the host has had a password, and the current one is lost.
@@ -151,8 +156,8 @@ pub(super) fn keep(options: &mut LaunchOptions) -> Result<Option<&'static str>, 
     }
 }
 
-/// Like [`keep`], for a host that has a key or is about to get one. It needs no password, unless it
-/// gives the key up.
+/// Like [`keep`], for a host that has a key or is about to get one. Such a host only needs a
+/// password if it is giving up its key.
 pub(super) fn keep_beside_key(
     options: &mut LaunchOptions,
     credentials: Option<&Credentials>,
@@ -192,10 +197,11 @@ pub(crate) fn check(password: &Password) -> Result<Option<&'static str>, Failure
 /// Reads a password or another secret from a file, without its final newline.
 pub(crate) fn read(path: &Path, what: &str) -> Result<Password, Failure> {
     let shown = path.display();
-    let failed = |e: io::Error| fatal(format!("cannot read the {what} from {shown}: {e}"));
 
-    let file = File::open(path).map_err(failed)?;
-    let metadata = file.metadata().map_err(failed)?;
+    let file = File::open(path).map_err(|error| unreadable(path, what, &error))?;
+    let metadata = file
+        .metadata()
+        .map_err(|error| unreadable(path, what, &error))?;
     let is_input = path == Path::new("/dev/stdin");
     if !is_input && metadata.is_file() && metadata.permissions().mode() & 0o006 != 0 {
         note(&format!(
@@ -203,11 +209,14 @@ pub(crate) fn read(path: &Path, what: &str) -> Result<Password, Failure> {
         ));
     }
 
-    // The buffer never has to grow, which would leave a copy of the password in memory.
+    // Allocate enough up front, because growing the buffer would leave a copy of the password in
+    // memory.
     let mut bytes = Zeroizing::new(Vec::with_capacity(2 * MAX_LENGTH));
     // One byte for the newline, and one more to detect a password that is too long.
     let limit = MAX_LENGTH as u64 + 2;
-    file.take(limit).read_to_end(&mut bytes).map_err(failed)?;
+    file.take(limit)
+        .read_to_end(&mut bytes)
+        .map_err(|error| unreadable(path, what, &error))?;
     if bytes.last() == Some(&b'\n') {
         bytes.pop();
     }
@@ -223,12 +232,20 @@ pub(crate) fn read(path: &Path, what: &str) -> Result<Password, Failure> {
     Ok(Password::new(std::mem::take(&mut bytes)))
 }
 
-/// Minimum length, and minimum number of different bytes, of a password that cannot be guessed.
+fn unreadable(path: &Path, what: &str, error: &io::Error) -> Failure {
+    fatal(format!(
+        "cannot read the {what} from {}: {error}",
+        path.display()
+    ))
+}
+
+/// Minimum length of a password that counts as strong.
 const MIN_STRONG_LENGTH: usize = 16;
+/// Minimum number of different bytes in a password that counts as strong.
 const MIN_DISTINCT_BYTES: usize = 8;
 
-/// Warning about a password that can be guessed. An attacker between two hosts can try any number
-/// of passwords without being noticed (wire.md 12.7).
+/// Returns a warning if the password is easy to guess. This matters because an attacker who
+/// intercepts a connection can try any number of passwords without being noticed (wire.md 12.7).
 pub(super) fn weakness(password: &Password) -> Option<&'static str> {
     let bytes = password.as_bytes();
     let different: BTreeSet<&u8> = bytes.iter().collect();
@@ -282,16 +299,16 @@ mod tests {
     use super::super::tests::words;
     use super::*;
 
+    /// Returns a command line without its password options.
+    fn stripped(text: &str) -> String {
+        let words = words(text);
+        let kept: Vec<String> = without(&words).into_iter().cloned().collect();
+
+        kept.join(" ")
+    }
+
     #[test]
     fn the_daemon_gets_no_password_in_its_arguments() {
-        let without = |text: &str| {
-            let words = words(text);
-            without(&words)
-                .into_iter()
-                .cloned()
-                .collect::<Vec<_>>()
-                .join(" ")
-        };
         for (given, kept) in [
             ("--port 1 --password geheim a b", "--port 1 a b"),
             ("-password geheim --port 1 a", "--port 1 a"),
@@ -302,8 +319,9 @@ mod tests {
             ("--password", ""),
             ("--name ::1 a", "--name ::1 a"),
         ] {
-            assert_eq!(without(given), kept, "{given}");
+            assert_eq!(stripped(given), kept, "{given}");
         }
+
         assert!(exposed(&words("launch --password geheim")));
         assert!(exposed(&words("launch -password=geheim")));
         assert!(!exposed(&words("launch --password-file f")));
@@ -315,7 +333,9 @@ mod tests {
         let file = dir.path().join("password");
         std::fs::write(&file, "secret").unwrap();
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o777)).unwrap();
+
         let error = check_lasting(&file).unwrap_err();
+
         assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
     }
 
@@ -338,8 +358,10 @@ mod tests {
         for bytes in [b"x\n".to_vec(), vec![0xff, 0], vec![b'y'; MAX_LENGTH]] {
             let password = Password::new(bytes);
             let mut reader = pipe(&password).unwrap();
+
             let mut read = Vec::new();
             reader.read_to_end(&mut read).unwrap();
+
             assert_eq!(read.strip_suffix(b"\n").unwrap(), password.as_bytes());
         }
     }

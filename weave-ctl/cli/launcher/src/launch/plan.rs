@@ -4,7 +4,7 @@
 //! [`configure`] produces a [`ConfiguredLaunch`]. A daemon that `weave launch` starts receives the
 //! result as a [`LaunchPlan`].
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use weave_client::presence;
@@ -21,8 +21,8 @@ use super::{password, saved, service};
 use crate::config_file;
 use crate::{Env, Failure, Outcome, block_on, need_root, note};
 
-/// Reminds the user of the options that came with the token, and that they have therefore never
-/// typed.
+/// Reminds the user to repeat the options that came from `init` or the join token. The user has
+/// never typed these, and so would not think of them.
 const CLUSTER_OPTIONS: &str = "If the host has run 'weave init' or 'weave join', also give --ipalloc-default-subnet, and each other \
     option that 'weave options' on another host shows as the cluster's.";
 
@@ -44,10 +44,10 @@ pub(super) struct ConfiguredLaunch {
     pub(super) previous: Option<ConfigLayers>,
     /// Messages for the user.
     pub(super) notes: Vec<String>,
-    /// Reason why the file's last valid content is used.
+    /// Why the configuration file was rejected, if its last valid content is used instead.
     pub(super) file_error: Option<String>,
-    /// Previous content of the file, if this restart or unattended start is the first with the
-    /// current one.
+    /// The file's previous content, if this restart or unattended start is the first to try a
+    /// changed file. It is restored if the start fails.
     pub(super) replaced_file: Option<Layer>,
     /// Whether the process that has started this one saves the configuration.
     pub(super) is_saved_elsewhere: bool,
@@ -89,7 +89,8 @@ pub(super) fn configure(
     let mut this = ConfiguredLaunch::default();
     match saved::load(&directories) {
         Ok(previous) => this.previous = previous,
-        // The launch is refused later, with a better message.
+        // A user who is not root cannot read the saved options. Ignore that here, because the
+        // launch is refused later with a clearer message.
         Err(_) if need_root().is_err() => {}
         Err(failure) if keeps_all && !is_member => {
             weave_daemon::check_options(&checked(&found, env)?).map_err(fatal)?;
@@ -102,12 +103,7 @@ pub(super) fn configure(
     }
 
     this.layers = this.previous.clone().unwrap_or_default();
-    let password_file = this.layers.given.entries.get(PASSWORD_FILE);
-    if args.decides_on_password(env)
-        || password_file.is_some_and(|file| password::check_lasting(file.text().as_ref()).is_err())
-    {
-        this.layers.given.entries.remove(PASSWORD_FILE);
-    }
+    this.drop_outdated_password_file(args, env);
 
     if !keeps_all {
         this.keep_only_sticky(&given);
@@ -121,13 +117,7 @@ pub(super) fn configure(
 
     if this.previous.is_none() {
         this.layers.file = file?;
-        this.recover_ipv6_prefix()?;
-        // A host that has run before may have containers all over the range.
-        let has_run = directories.iter().any(|directory| has_database(directory));
-        // A member without saved options repeats an `init` whose start has failed.
-        if matches!(entry, Some(ClusterEntryMode::Create)) && (is_member || !has_run) {
-            this.layers.reserve_pool()?;
-        }
+        this.complete_first_launch(entry, is_member, &directories)?;
     } else if args.service {
         this.reload_file(env);
     } else {
@@ -152,19 +142,54 @@ fn has_database(directory: &Path) -> bool {
 }
 
 impl ConfiguredLaunch {
+    /// Forgets the saved `password-file` if this launch chooses its password in another way, or if
+    /// the file is no longer usable.
+    fn drop_outdated_password_file(&mut self, args: &LaunchArgs, env: &Env) {
+        let password_file = self.layers.given.entries.get(PASSWORD_FILE);
+        if args.decides_on_password(env)
+            || password_file
+                .is_some_and(|file| password::check_lasting(file.text().as_ref()).is_err())
+        {
+            self.layers.given.entries.remove(PASSWORD_FILE);
+        }
+    }
+
+    /// Derives the cluster settings of a launch that has found no saved options.
+    fn complete_first_launch(
+        &mut self,
+        entry: Option<&ClusterEntryMode>,
+        is_member: bool,
+        directories: &[PathBuf],
+    ) -> Outcome {
+        self.recover_ipv6_prefix()?;
+
+        // Only `init` reserves part of the range for named networks, and not on a host that has run
+        // before, whose containers may be anywhere in the range. The exception is a host that
+        // already has its key: it is repeating an `init` whose start has failed.
+        let has_run = directories.iter().any(|directory| has_database(directory));
+        if matches!(entry, Some(ClusterEntryMode::Create)) && (is_member || !has_run) {
+            self.layers.reserve_pool()?;
+        }
+
+        Ok(())
+    }
+
+    /// Returns the configuration of a daemon that was started with `--plan`.
     fn from_plan(layers: ConfigLayers, env: &Env) -> Self {
         let mut this = Self {
             layers,
             ..Self::default()
         };
 
-        // If anything but the file differs, the launch is still waiting for this daemon, and has
-        // saved nothing yet.
+        // Use the saved options only if they match the plan apart from the file. Otherwise they are
+        // from an earlier launch, and the current one is still waiting for this daemon before it
+        // saves its own.
         let saved = saved::read(&env.paths).ok().flatten().filter(|saved| {
             saved.given == this.layers.given && saved.cluster == this.layers.cluster
         });
 
-        // After a restart that has failed, the plan itself has the content that doesn't work.
+        // Reload the file if it has changed, and also after a failed restart, because the plan then
+        // contains the broken content.
         let has_failed = saved
             .as_ref()
             .is_some_and(|saved| saved.failed_file.is_some());
@@ -183,7 +208,8 @@ impl ConfiguredLaunch {
         this
     }
 
-    /// Reads the file for an unattended start. A mistake in it must not keep the network down.
+    /// Reloads the configuration file for an unattended start. If the file is invalid, its last
+    /// valid content is kept, because a typo must not keep the network down.
     fn reload_file(&mut self, env: &Env) {
         let error = match with_current_file(&self.layers, env) {
             Ok(layers) if layers.file == self.layers.file => return,
@@ -203,8 +229,8 @@ impl ConfiguredLaunch {
         ));
     }
 
-    /// Makes the next unattended start go back to the file's previous content, if this one has
-    /// tried another.
+    /// Records that the start has failed with a changed configuration file, so that the next
+    /// unattended start uses the previous content. Does nothing if the file was unchanged.
     pub(super) fn record_failure(&self, env: &Env) {
         let Some(file) = self.replaced_file.clone() else {
             return;
@@ -215,12 +241,12 @@ impl ConfiguredLaunch {
             failed_file: Some(self.layers.file.clone()),
             ..self.layers.clone()
         };
-        // The error of the start is reported.
+        // Ignore a failure to save, because the error of the start itself is the one to report.
         let _ = saved::write(&env.paths, &layers);
     }
 
-    /// Drops the options of earlier launches, as Weave Net does, except for those that protect the
-    /// host.
+    /// Drops the options of earlier launches, as Weave Net does. The `STICKY` options are kept,
+    /// because losing them would endanger the host.
     fn keep_only_sticky(&mut self, given: &Layer) {
         let earlier = &mut self.layers.given;
         earlier.entries.retain(|key, _| given.value(key).is_none());
@@ -244,7 +270,8 @@ impl ConfiguredLaunch {
         }
     }
 
-    /// Adds the variables and flags of this launch. `manager` is whoever passes them at each start.
+    /// Adds the variables and flags of this launch. `manager` is systemd, Kubernetes or Docker if
+    /// one of them passes these options at every start.
     fn add(&mut self, given: Layer, manager: Option<OptionOrigin>) {
         self.layers.managed = Layer::default();
         for (key, mut entry) in given.entries {
@@ -289,8 +316,8 @@ impl ConfiguredLaunch {
         Ok(())
     }
 
-    /// Checks a `--resume` whose saved options are lost. Returns a warning if the user has set
-    /// options, which may be all that are needed.
+    /// Checks a `--resume` whose saved options are lost. Fails if the user has given no options at
+    /// all. Otherwise the given ones may be complete, so this only returns a warning.
     pub(super) fn check_unrecorded_resume(&self) -> Result<String, Failure> {
         let why = "the options of the last launch were not saved, or are lost";
         let mut entries = self
@@ -321,14 +348,14 @@ impl ConfiguredLaunch {
     }
 }
 
-/// Returns the configuration of a running host with the file's current content, if the host can
-/// restart with that.
+/// Returns the `running` configuration updated with the current content of the configuration file.
+/// Fails if the host could not safely restart with the result.
 pub(crate) fn with_current_file(
     running: &ConfigLayers,
     env: &Env,
 ) -> Result<ConfigLayers, Failure> {
     if !running.file.entries.is_empty() && !env.config_file.exists() {
-        // The defaults may be less strict.
+        // Don't fall back to the defaults, because they may be less strict than the missing file.
         bail!(
             "{} is missing: put it back ('weave restore FILE' does, from a backup), or create an empty file to use the defaults",
             env.config_file.display()

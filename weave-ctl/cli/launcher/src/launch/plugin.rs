@@ -14,7 +14,7 @@ use crate::{Env, note};
 
 /// Time limit for Docker to create the network `weave`.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval between checks whether it has.
+/// Interval between checks of whether the network exists.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Checks the options; `None` if the plugins are disabled.
@@ -51,10 +51,11 @@ fn socket_path(given: Option<&str>, default: &str, env: &Env) -> Option<PathBuf>
     }
 }
 
-/// Waits until `docker run --net=weave` can follow the launch.
+/// Waits for Docker's network `weave`, so that `docker run --net=weave` works right after the
+/// launch.
 ///
-/// Other daemons wait for that before they are ready. One that systemd starts cannot, because at
-/// boot Docker waits for it.
+/// Normally the daemon waits for the network before it reports that it is ready. Under systemd it
+/// cannot, because at boot Docker waits for the daemon, so the command waits instead.
 pub(super) async fn wait_for_docker_network(options: &LaunchOptions) {
     let has_network_driver = options
         .plugin
@@ -72,8 +73,8 @@ pub(super) async fn wait_for_docker_network(options: &LaunchOptions) {
     }
 }
 
-/// Returns once Docker has the network, or turns out not to run. The daemon then creates it when
-/// Docker starts.
+/// Returns once the network exists, or Docker turns out not to be running. In the latter case, the
+/// daemon creates the network when Docker starts.
 async fn poll_network(docker_api: &EngineUrl) {
     let mut is_announced = false;
 

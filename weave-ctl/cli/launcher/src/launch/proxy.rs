@@ -1,4 +1,7 @@
 //! Options of the Docker API proxy, and how it attaches containers (cli.md 4.3, step 9; cli.md 5).
+//!
+//! `checked` turns the configuration into `ProxyOptions`. Most of this module chooses safe defaults
+//! for the listen address and for TLS, by copying how clients reach the local Docker daemon.
 
 use std::path::{Path, PathBuf};
 
@@ -67,7 +70,7 @@ pub(super) fn checked(
         ));
     }
 
-    // A socket from a service manager may be a TCP socket.
+    // Treat an inherited socket as TCP, because the service manager may pass either kind.
     let has_tcp = places
         .iter()
         .any(|(_, place)| matches!(place, ListenAddress::Tcp(_) | ListenAddress::Inherited(_)));
@@ -134,8 +137,9 @@ pub(crate) fn check_tls(
     })
 }
 
-/// Address of Docker from `DOCKER_HOST`; `None` for the default address. After `eval "$(weave
-/// env)"` the variable points at the proxy, and its previous value is used.
+/// Returns Docker's address from `DOCKER_HOST`, or `None` for the default address. After `eval
+/// "$(weave env)"` the variable points at the proxy itself, so its previous value is returned
+/// instead.
 pub(super) fn docker_address(args: &Config, env: &Env) -> Option<String> {
     let host = env.docker_host.clone()?;
     if is_proxy_address(args, &host, &env.paths.run_dir) {
@@ -284,9 +288,9 @@ fn docker_command_line(process: &Path) -> Option<Vec<String>> {
     Some(words)
 }
 
-/// TLS options in the configuration file of a Docker daemon, as command-line options. `root` is the
-/// root of the daemon's file system. Docker refuses an option that is both in the file and on the
-/// command line, so the two cannot conflict.
+/// Returns the TLS settings in a Docker daemon's configuration file, formatted as command-line
+/// options. `root` is the root of that daemon's file system. They cannot conflict with the real
+/// command line, because Docker refuses an option that is set in both places.
 fn tls_options_from_config(words: &[String], root: &Path) -> Vec<String> {
     let mut after = words
         .iter()
@@ -330,19 +334,19 @@ mod tests {
         }
     }
 
+    fn words(text: &str) -> Vec<String> {
+        text.split_whitespace().map(str::to_owned).collect()
+    }
+
     fn options(
         line: &str,
         api: &str,
         client: Option<&str>,
         daemon: Option<&str>,
     ) -> Result<ProxyOptions, Failure> {
-        let words = |text: &str| {
-            text.split_whitespace()
-                .map(str::to_owned)
-                .collect::<Vec<_>>()
-        };
         let line =
             Line::try_parse_from(words(&format!("weave {line}"))).unwrap_or_else(|e| panic!("{e}"));
+
         checked(
             &line.args,
             EngineUrl::new(api).as_ref(),
@@ -370,6 +374,7 @@ mod tests {
                 "{line} {api}"
             );
         }
+
         let error = options("--proxy", "", None, None).unwrap_err();
         assert!(
             error.text.starts_with("FATA: Could not start proxy: "),
@@ -377,20 +382,22 @@ mod tests {
         );
     }
 
+    /// Returns Docker's address for these flags, `DOCKER_HOST` and `ORIG_DOCKER_HOST`.
+    fn docker(flags: &str, host: &str, before: Option<&str>) -> Option<String> {
+        let line = Line::try_parse_from(words(&format!("weave {flags}")))
+            .unwrap_or_else(|e| panic!("{e}"));
+        let env = Env::from_lookup(|name| match name {
+            "DOCKER_HOST" => Some(host.to_owned()),
+            "ORIG_DOCKER_HOST" => before.map(str::to_owned),
+            "WEAVE_RUN_DIR" => Some("/none/run".to_owned()),
+            _ => None,
+        });
+
+        docker_address(&line.args, &env)
+    }
+
     #[test]
     fn docker_host_of_weave_env_is_replaced() {
-        let docker = |flags: &str, host: &str, before: Option<&str>| {
-            let words = format!("weave {flags}");
-            let line =
-                Line::try_parse_from(words.split_whitespace()).unwrap_or_else(|e| panic!("{e}"));
-            let env = Env::from_lookup(|name| match name {
-                "DOCKER_HOST" => Some(host.to_owned()),
-                "ORIG_DOCKER_HOST" => before.map(str::to_owned),
-                "WEAVE_RUN_DIR" => Some("/none/run".to_owned()),
-                _ => None,
-            });
-            docker_address(&line.args, &env)
-        };
         for (flags, host, before, expected) in [
             (
                 "",
@@ -419,20 +426,20 @@ mod tests {
             ("", "", None, None),
         ] {
             let found = docker(flags, host, before);
+
             assert_eq!(found.as_deref(), expected, "{flags} {host} {before:?}");
         }
     }
 
+    /// Returns the proxy's listen addresses as text.
+    fn texts(line: &str, client: Option<&str>) -> Vec<String> {
+        let options = options(line, "x", client, None).unwrap();
+
+        options.places.into_iter().map(|(text, _)| text).collect()
+    }
+
     #[test]
     fn default_addresses_of_the_proxy() {
-        let texts = |line: &str, client| {
-            let options = options(line, "x", client, None).unwrap();
-            options
-                .places
-                .into_iter()
-                .map(|(text, _)| text)
-                .collect::<Vec<_>>()
-        };
         assert_eq!(texts("", None), ["unix:///run/weave/weave.sock"]);
         assert_eq!(
             texts("", Some("unix:///y")),
@@ -442,10 +449,12 @@ mod tests {
         for local in ["tcp://127.0.0.1:2375", "localhost:2375", "tcp://[::1]:2375"] {
             assert_eq!(texts("", Some(local)), ["tcp://127.0.0.1:12375"]);
         }
+
         assert_eq!(
             texts("-H tcp://:1 -H /x", Some("tcp://1.2.3.4:2375")),
             ["tcp://:1", "/x"]
         );
+
         for (line, text) in [
             (
                 "-H foo://bar",
@@ -461,6 +470,7 @@ mod tests {
                 Failure::error(text)
             );
         }
+
         let error = options("--hostname-match (", "x", None, None)
             .unwrap_err()
             .text;
@@ -470,23 +480,27 @@ mod tests {
         );
     }
 
+    fn write(root: &Path, path: &str, text: &str) {
+        let path = root.join(path);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, text).unwrap();
+    }
+
     #[test]
     fn tls_options_in_dockers_configuration_file() {
         let root = tempfile::tempdir().unwrap();
-        let write = |path: &str, text: &str| {
-            let path = root.path().join(path);
-            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(path, text).unwrap();
-        };
         let found =
             |line: &str| tls_options_from_config(&crate::launch::tests::words(line), root.path());
         assert_eq!(found("dockerd"), [""; 0]);
+
         write(
+            root.path(),
             "etc/docker/daemon.json",
             r#"{"tlsverify": true, "tlscert": "/c", "debug": true, "hosts": ["tcp://:2376"]}"#,
         );
-        write("other.json", r#"{"tls": false}"#);
+        write(root.path(), "other.json", r#"{"tls": false}"#);
         assert_eq!(found("dockerd -D"), ["--tlsverify=true", "--tlscert=/c"]);
+
         for line in [
             "dockerd --config-file=/other.json",
             "dockerd --config-file /other.json",
@@ -495,18 +509,21 @@ mod tests {
         }
     }
 
+    fn tls(verify: bool, names: [&str; 3]) -> Option<TlsOptions> {
+        let [ca, cert, key] = names.map(PathBuf::from);
+
+        Some(TlsOptions {
+            verify,
+            ca,
+            cert,
+            key,
+        })
+    }
+
     #[test]
     fn tls_options_of_the_flags_or_of_docker() {
-        let tls = |verify, names: [&str; 3]| {
-            let [ca, cert, key] = names.map(PathBuf::from);
-            Some(TlsOptions {
-                verify,
-                ca,
-                cert,
-                key,
-            })
-        };
         let usual = ["/certs/ca.pem", "/certs/cert.pem", "/certs/key.pem"];
+
         for (line, daemon, expected, notes) in [
             ("-H :1 --tls", None, tls(false, usual), 0),
             (
@@ -533,11 +550,12 @@ mod tests {
             ("-H :1 --no-detect-tls", Some("dockerd --tls"), None, 0),
             ("-H :1 --no-detect-tls", None, None, 0),
             ("-H :1", None, None, 1),
-            // Traffic over a Unix socket cannot be intercepted.
+            // Unix sockets need no TLS, so there is no warning about it.
             ("-H /x", None, None, 0),
             ("", None, None, 0),
         ] {
             let options = options(line, "x", None, daemon).unwrap();
+
             assert_eq!(
                 (options.tls, options.notes.len()),
                 (expected, notes),

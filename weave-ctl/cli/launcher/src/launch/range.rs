@@ -1,5 +1,9 @@
-//! Checks of the allocation range against the networks around a host (control.md 7.5). They stop
-//! only a newcomer: a member cannot choose another range, and its containers need the daemon.
+//! Checks that the containers' address range does not overlap the networks around a host
+//! (control.md 7.5).
+//!
+//! The consequence depends on the `HostStanding`. An overlap stops a new host from launching. An
+//! existing member only gets a warning, because it cannot change the range and its containers need
+//! the daemon.
 
 use std::net::IpAddr;
 
@@ -57,7 +61,7 @@ pub(super) async fn check(
     standing: HostStanding,
     entry: Option<&ClusterEntryMode>,
 ) -> Outcome {
-    if let Some(warning) = judge(find_conflict(options, entry).await, standing)? {
+    if let Some(warning) = warn_or_fail(find_conflict(options, entry).await, standing)? {
         note(&format!("WARNING: {warning}"));
     }
     Ok(())
@@ -65,7 +69,7 @@ pub(super) async fn check(
 
 /// Fails for a newcomer whose range has a conflict or can't be checked. A member gets a warning
 /// instead.
-fn judge(
+fn warn_or_fail(
     found: Result<Option<LaunchRangeConflict>, Failure>,
     standing: HostStanding,
 ) -> Result<Option<String>, Failure> {
@@ -139,7 +143,8 @@ async fn find_conflict(
         checked => checked?,
     }
 
-    // Routes show neither a peer behind a router, nor the /32 address of a cloud machine.
+    // Also check individual addresses, because the routes reveal neither a peer behind a router nor
+    // the /32 address of a cloud machine.
     let mut devices = nl.links().await?;
     devices.retain(|link| !link.is_gateway() && !bridges.contains(&link.name));
     let mut own = underlay::addresses(&nl).await?;
@@ -149,7 +154,8 @@ async fn find_conflict(
     let peers = ParsedPeers::new(&options.peers, options.config.port).known;
     let mut hosts = own.chain(peers.iter().map(|peer| peer.addr.ip()));
     if let Err(clash) = hosts.try_for_each(|ip| check_host(options, ip)) {
-        // As in Weave Net, `launch` takes a given range to be deliberate. `join` checks the
+        // Fail for `init` and for the default range, and only warn otherwise. Like Weave Net,
+        // `launch` assumes that an explicit range is deliberate, and `join` later checks the
         // addresses that it really uses.
         if matches!(entry, Some(ClusterEntryMode::Create))
             || (ipam.range_is_default && clash.host.is_ipv4())
@@ -165,7 +171,7 @@ async fn find_conflict(
     Ok(None)
 }
 
-/// The address of a host is one that containers may get.
+/// Error for a host whose address lies in the range from which containers get theirs.
 #[derive(Debug, thiserror::Error)]
 #[error("The containers' range {range} includes {host}, the address of a host")]
 pub(super) struct HostAddressClash {
@@ -197,10 +203,10 @@ mod tests {
 
     #[test]
     fn a_failed_check_stops_a_newcomer_and_warns_a_member() {
-        let judged = |standing| judge(Err(failure!("no netlink")), standing);
-        assert!(judged(HostStanding::Newcomer).is_err());
-        assert!(
-            matches!(judged(HostStanding::Member), Ok(Some(warning)) if warning.contains("no netlink"))
-        );
+        let for_newcomer = warn_or_fail(Err(failure!("no netlink")), HostStanding::Newcomer);
+        let for_member = warn_or_fail(Err(failure!("no netlink")), HostStanding::Member);
+
+        assert!(for_newcomer.is_err());
+        assert!(matches!(for_member, Ok(Some(warning)) if warning.contains("no netlink")));
     }
 }

@@ -12,9 +12,10 @@ use weave_types::paths::absolute;
 use super::layers::ConfigLayers;
 use crate::{Failure, Paths};
 
-/// Returns the directories that hold a copy of the options and the password. The run directory is
-/// first, because it can be written when the disk cannot. The data directory of the environment is
-/// where a launch without options looks.
+/// Returns the directories that each store a copy of the options and the password.
+///
+/// The run directory comes first, because it stays writable when the disk is not. The environment's
+/// data directory is always included, because a launch without options looks there.
 pub(crate) fn directories(paths: &Paths, data_dir: Option<&Path>) -> Vec<PathBuf> {
     let mut directories = vec![paths.run_dir.clone()];
     directories.extend(data_dir.map(absolute));
@@ -47,10 +48,10 @@ pub(super) fn load(directories: &[PathBuf]) -> Result<Option<ConfigLayers>, Fail
 
 fn parse(text: &[u8]) -> io::Result<ConfigLayers> {
     serde_json::from_slice(text).map_err(|_| {
-io::Error::other(
-"the file is damaged, or was written by a development build, whose data need 'weave reset'",
-)
-})
+        io::Error::other(
+            "the file is damaged, or was written by a development build, whose data need 'weave reset'",
+        )
+    })
 }
 
 /// Returns the saved configuration; `None` if there is none.
@@ -58,7 +59,8 @@ pub(crate) fn read(paths: &Paths) -> Result<Option<ConfigLayers>, Failure> {
     load(&directories(paths, None))
 }
 
-/// Replaces all copies that can be written. Fails if one cannot.
+/// Writes the configuration to every directory that keeps a copy. If one write fails, the others
+/// are still attempted before the error is returned.
 pub(crate) fn write(paths: &Paths, layers: &ConfigLayers) -> Result<(), Failure> {
     let text = serde_json::to_vec(layers).map_err(Failure::error)?;
 
@@ -74,7 +76,8 @@ pub(crate) fn write(paths: &Paths, layers: &ConfigLayers) -> Result<(), Failure>
     result
 }
 
-/// Lets the next start try the file again, even if an earlier one has failed with the same content.
+/// Lets the next start try the configuration file again, even if an earlier start has failed with
+/// the same content.
 pub(crate) fn retry_file(paths: &Paths) {
     if let Ok(Some(mut layers)) = read(paths)
         && layers.failed_file.is_some()

@@ -1,5 +1,5 @@
-//! Starts that must not open a cluster: that of the systemd unit, which a boot triggers, and
-//! `launch --resume`.
+//! Rules for starts that resume an existing cluster: the systemd unit at boot, and `launch
+//! --resume`. These must never create a new cluster without authentication.
 
 use std::path::Path;
 
@@ -13,8 +13,8 @@ use crate::{Env, Failure};
 /// after it.
 pub(super) const NOT_CONFIGURED: u8 = 78;
 
-/// Returns whether the unit has started this process without saying which cluster to start, or who
-/// may join it.
+/// Returns whether the systemd unit has started this process with neither peers nor a password.
+/// Such a start resumes the saved cluster.
 pub(super) fn resumes(args: &LaunchArgs, env: &Env) -> bool {
     args.service && args.mode.peers.is_empty() && !args.decides_on_password(env)
 }

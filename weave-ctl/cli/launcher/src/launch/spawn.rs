@@ -1,4 +1,7 @@
 //! Spawns the daemon process: directly, through the supervisor, or through systemd.
+//!
+//! `start` picks one of these ways and returns a `StartingDaemon`, through which the launch learns
+//! whether the daemon has come up or died.
 
 use std::fs;
 use std::io::{self, PipeWriter};
@@ -34,7 +37,8 @@ enum DaemonParent {
     None,
     /// Supervisor, which does not restart the daemon as long as this pipe is open.
     Supervisor { _launching: PipeWriter },
-    /// `systemctl start`, which ends when the daemon is ready.
+    /// systemd runs the daemon. The spawned process is `systemctl start`, which exits when the
+    /// daemon is ready.
     Systemd { was_enabled: bool },
 }
 
@@ -117,8 +121,8 @@ impl StartingDaemon {
         matches!(self.parent, DaemonParent::Systemd { .. })
     }
 
-    /// Prevents further attempts after a failed start. A supervisor has ended together with the
-    /// daemon.
+    /// Prevents further attempts after a failed start. A supervisor needs no stopping, as it has
+    /// exited together with the daemon.
     pub(super) fn give_up(&self, paths: &Paths) {
         if let DaemonParent::Systemd { was_enabled } = self.parent {
             let at_boot = if was_enabled {
@@ -195,7 +199,7 @@ fn this_program() -> Result<Command, Failure> {
     if let Some(directory) =
         std::env::var_os(CERT_PATH_VARIABLE).filter(|directory| !directory.is_empty())
     {
-        // The daemon changes its working directory.
+        // Make the path absolute, because the daemon changes its working directory.
         command.env(CERT_PATH_VARIABLE, absolute(Path::new(&directory)));
     }
 
@@ -243,7 +247,7 @@ fn restartable_args(
 /// Error about a daemon that died, with the last lines of its log and the location of the full log.
 fn start_error(code: Option<u8>, lines: &str, location: &str) -> Failure {
     let text = format!("{lines}The weave daemon has died. Consult {location} for further details.");
-    // Status 3 means that another daemon was faster and holds the lock.
+    // Pass on only the status `RUNNING`, which means that another daemon took the lock first.
     Failure::new(code.filter(|code| *code == RUNNING).unwrap_or(1), text)
 }
 
@@ -266,7 +270,9 @@ mod tests {
         let lines: Vec<String> = (0..5000).map(|i| format!("line {i}")).collect();
         fs::write(&log, lines.join("\n")).unwrap();
         let path = log.display().to_string();
+
         let failure = start_error(Some(1), &tail(&log).unwrap(), &path);
+
         assert_eq!(failure.code, 1);
         let shown: Vec<&str> = failure.text.lines().collect();
         assert_eq!(
@@ -277,6 +283,7 @@ mod tests {
             shown[20],
             format!("The weave daemon has died. Consult {path} for further details.")
         );
+
         assert!(tail(&dir.path().join("none")).is_err());
         assert_eq!(start_error(Some(3), "", &path).code, 3);
     }

@@ -21,6 +21,7 @@ use weave_compat::data::HostHistory;
 use weave_daemon::options::LaunchOptions;
 use weave_daemon::{absent_addresses, absent_resolv_conf, data_loss, host_key, store};
 use weave_firewall::blocking_chains;
+use weave_membership::roster::Credentials;
 use weave_netlink::Netlink;
 use weave_process::lock::{DaemonLock, LockError};
 
@@ -84,9 +85,11 @@ pub(crate) fn resume_quietly(env: &Env, command_lock: File) -> Outcome {
         .inspect_err(|_| restart::after_failed_launch(&env.paths))
 }
 
-/// Checks the options, and starts the daemon. With `entry` the host gets a key, after all checks
-/// have passed. `command_lock` is taken here unless the caller has it, and held until other
-/// commands can find the daemon.
+/// Checks the options, and starts the daemon.
+///
+/// If `entry` is given, the host creates or joins a cluster once all checks have passed.
+/// `command_lock` excludes other launches. It is taken here unless the caller already has it, and
+/// is held until other commands can find the daemon.
 pub(super) fn run(
     mut args: LaunchArgs,
     env: &Env,
@@ -113,24 +116,18 @@ pub(super) fn run(
     options.managed = foreground && (!detached || options.launch.is_some());
 
     need_root()?;
-    // A launch saves the password and starts a supervisor before its daemon can notice another one.
-    // The daemon itself and the launch of a restart must not wait, because the command that has
-    // started them holds the lock.
+    // Exclude concurrent launches, because a launch saves the password and starts a supervisor
+    // before its daemon could notice another daemon. The daemon itself and the launch within a
+    // restart must not wait for the lock, because the command that started them holds it.
     if command_lock.is_none() && !foreground && !replaces {
         command_lock = Some(wait_for_other_commands(env)?);
     }
 
-    // The daemon inherits the limit, so a restart must fail here, before the old daemon ends.
+    // The daemon inherits this limit. If it cannot be raised, fail before a restart stops the old
+    // daemon.
     weave_daemon::raise_file_limit().map_err(fatal)?;
-    if !options.managed
-        && let Err(failure) = proxy::check_tls(&options.proxy, options.docker_api.as_ref())
-    {
-        if !options.resume || replaces {
-            return Err(failure);
-        }
-        configured
-            .notes
-            .push(format!("{}\nweave starts anyway.", failure.text));
+    if !options.managed {
+        check_certificates(&options, replaces, &mut configured)?;
     }
 
     // Other users can see a password in the arguments or the environment, so the process replaces
@@ -153,29 +150,9 @@ pub(super) fn run(
     };
 
     let is_keyed = entry.is_some() || credentials.is_some() || configured.layers.has_key;
-    // If the saved options are lost but the data are not, the key may have been lost with the
-    // options.
-    let history_is_known = configured.previous.is_some() || standing == HostStanding::Newcomer;
-    if options.host_key == Some(true) && !is_keyed && history_is_known {
-        let text = format!("host-key is set, but this host has no key yet. {FIRST_STEP}");
-        return Err(Failure::new(service::NOT_CONFIGURED, text));
-    }
-
-    let has_key = is_keyed || options.host_key == Some(true);
-    if has_key {
-        options.host_key.get_or_insert(true);
-    }
-    configured.layers.has_key = options.host_key == Some(true);
-
+    let has_key = decide_on_host_key(&mut options, &mut configured, is_keyed, standing)?;
     if !args.mode.no_password {
-        let message = if has_key {
-            password::keep_beside_key(&mut options, credentials.as_ref())?
-        } else {
-            password::keep(&mut options)?
-        };
-        if let Some(message) = message {
-            note(message);
-        }
+        keep_password(&mut options, has_key, credentials.as_ref())?;
     }
 
     if !detached {
@@ -196,6 +173,70 @@ pub(super) fn run(
         options.peers.extend(peers);
     }
     run_in_foreground(options, &configured, env, command_lock)
+}
+
+/// Checks the TLS certificates of the Docker proxy and client. For `--resume`, a problem only adds
+/// a note, unless the launch would replace a running daemon.
+fn check_certificates(
+    options: &LaunchOptions,
+    replaces: bool,
+    configured: &mut ConfiguredLaunch,
+) -> Outcome {
+    let Err(failure) = proxy::check_tls(&options.proxy, options.docker_api.as_ref()) else {
+        return Ok(());
+    };
+    if !options.resume || replaces {
+        return Err(failure);
+    }
+
+    configured
+        .notes
+        .push(format!("{}\nweave starts anyway.", failure.text));
+    Ok(())
+}
+
+/// Decides whether the daemon uses a host key, and records that in the options and the
+/// configuration. `is_keyed` says that the host has had a key, or is about to get one. Returns
+/// whether the host counts as having a key.
+fn decide_on_host_key(
+    options: &mut LaunchOptions,
+    configured: &mut ConfiguredLaunch,
+    is_keyed: bool,
+    standing: HostStanding,
+) -> Result<bool, Failure> {
+    // Only claim that the host never had a key if that is certain. A host with data but no saved
+    // options may have lost its key together with the options.
+    let history_is_known = configured.previous.is_some() || standing == HostStanding::Newcomer;
+    if options.host_key == Some(true) && !is_keyed && history_is_known {
+        let text = format!("host-key is set, but this host has no key yet. {FIRST_STEP}");
+        return Err(Failure::new(service::NOT_CONFIGURED, text));
+    }
+
+    let has_key = is_keyed || options.host_key == Some(true);
+    if has_key {
+        options.host_key.get_or_insert(true);
+    }
+    configured.layers.has_key = options.host_key == Some(true);
+
+    Ok(has_key)
+}
+
+/// Falls back to the saved password where necessary, and tells the user.
+fn keep_password(
+    options: &mut LaunchOptions,
+    has_key: bool,
+    credentials: Option<&Credentials>,
+) -> Outcome {
+    let message = if has_key {
+        password::keep_beside_key(options, credentials)?
+    } else {
+        password::keep(options)?
+    };
+
+    if let Some(message) = message {
+        note(message);
+    }
+    Ok(())
 }
 
 /// Prints the notes that reading the configuration has produced, and a warning if the password is
@@ -243,7 +284,8 @@ fn check_first_launch(
         return Ok(());
     }
 
-    // A user may resume the open cluster of Weave Net, which saved no options.
+    // A user who migrates by hand may resume Weave Net's cluster, which saved no options and may
+    // have no password.
     let may_be_open = args.mode.no_password
         || args.manager().is_some()
         || (!args.service
@@ -273,22 +315,8 @@ fn run_in_background(
     let client =
         DaemonClient::new(&options.config.http_addr, &options.paths.run_dir).without_waiting();
 
-    block_on(async {
-        if !replaces {
-            check_no_daemon(&options, &client).await?;
-        }
-        check_bridge(&options).await?;
-        warn_of_lost_data(&options).await?;
-        range::check(&options, standing, entry).await
-    })?;
-
-    let absent = absent_addresses(&options)
-        .into_iter()
-        .map(|absent| absent.to_string())
-        .chain(absent_resolv_conf(&options));
-    for line in absent {
-        note(&format!("WARNING: {line}"));
-    }
+    block_on(check_host(&options, &client, replaces, standing, entry))?;
+    warn_of_absent_resources(&options);
 
     let mut plan = LaunchPlan {
         layers: configured.layers.clone(),
@@ -297,7 +325,7 @@ fn run_in_background(
     if let Some(entry) = entry {
         plan.mode.peers = entry.enter(&options)?;
         options.peers.extend(plan.mode.peers.iter().cloned());
-        // The token is used up, so the cluster's settings must outlast a start that fails.
+        // The token is now used up, so save the cluster's settings in case the start fails.
         configured.save(env);
     }
 
@@ -313,32 +341,22 @@ fn run_in_background(
         SystemctlVerb::Start
     };
     if replaces {
-        let ended_by = if restarts_service {
-            EndedBy::Systemd
-        } else {
-            EndedBy::Signal
-        };
-        block_on(stop::before_restart(env, ended_by))?;
+        stop_old_daemon(env, restarts_service)?;
     }
 
     saved::retry_file(&env.paths);
     let mut starting = spawn::start(&options, &plan, &env.paths, verb)?;
     let ready = block_on(wait_until_ready(&mut starting, &options, &client));
     if ready.as_ref().is_err_and(|failure| failure.code != RUNNING) {
-        configured.record_failure(env);
-        if configured.replaced_file.is_some() && !once {
-            let file = env.config_file.display();
-            note(&format!(
-                "The daemon did not start with {file}, and falls back to its last valid content."
-            ));
-        }
+        record_failed_start(configured, once, env);
     }
 
     match ready.as_ref().map_err(|failure| failure.code) {
         Ok(()) | Err(RUNNING) => {}
         Err(_) if !replaces => starting.give_up(&env.paths),
-        // The host was in a cluster, so the start is repeated as after a crash. systemd does that
-        // by itself, and the supervisor does as soon as nobody waits for it.
+        // The host was already in a cluster, so keep retrying as after a crash. systemd does that
+        // by itself. Otherwise start a supervisor and drop its handle, which lets it restart the
+        // daemon.
         Err(_) if once || restarts_service => {}
         Err(_) => drop(spawn::start(&options, &plan, &env.paths, verb)),
     }
@@ -362,20 +380,84 @@ fn run_in_background(
         if args.is_quiet {
             return Ok(());
         }
-        if !options.config.http_addr.is_empty() {
-            if io::stdout().is_terminal() || entry.is_some() {
-                let must_join = matches!(
-                    entry,
-                    Some(ClusterEntryMode::Join(_) | ClusterEntryMode::Rejoin)
-                );
-                return summary::print(&client, &options, must_join).await;
-            }
-            warn_unresolved(&client, &options.peers).await;
-        }
-
-        out(&format!("{}\n", daemon.unwrap_or_default()));
-        Ok(())
+        print_result(&options, &client, entry, daemon).await
     })
+}
+
+/// Checks that the state of this host allows a daemon with these options to start.
+async fn check_host(
+    options: &LaunchOptions,
+    client: &DaemonClient,
+    replaces: bool,
+    standing: HostStanding,
+    entry: Option<&ClusterEntryMode>,
+) -> Outcome {
+    if !replaces {
+        check_no_daemon(options, client).await?;
+    }
+    check_bridge(options).await?;
+    warn_of_lost_data(options).await?;
+
+    range::check(options, standing, entry).await
+}
+
+/// Warns about addresses and files that the options name, but that don't exist on this host.
+fn warn_of_absent_resources(options: &LaunchOptions) {
+    let absent = absent_addresses(options)
+        .into_iter()
+        .map(|absent| absent.to_string())
+        .chain(absent_resolv_conf(options));
+
+    for line in absent {
+        note(&format!("WARNING: {line}"));
+    }
+}
+
+/// Ends the daemon that a restart replaces, or prepares for systemd to end it.
+fn stop_old_daemon(env: &Env, restarts_service: bool) -> Outcome {
+    let ended_by = if restarts_service {
+        EndedBy::Systemd
+    } else {
+        EndedBy::Signal
+    };
+
+    block_on(stop::before_restart(env, ended_by))?;
+    Ok(())
+}
+
+/// Makes the next start fall back to the last valid configuration file, and says so if there will
+/// be one.
+fn record_failed_start(configured: &ConfiguredLaunch, once: bool, env: &Env) {
+    configured.record_failure(env);
+
+    if configured.replaced_file.is_some() && !once {
+        let file = env.config_file.display();
+        note(&format!(
+            "The daemon did not start with {file}, and falls back to its last valid content."
+        ));
+    }
+}
+
+/// Prints a summary of the connections for a person, or the daemon's process ID for a script.
+async fn print_result(
+    options: &LaunchOptions,
+    client: &DaemonClient,
+    entry: Option<&ClusterEntryMode>,
+    daemon: Option<i32>,
+) -> Outcome {
+    if !options.config.http_addr.is_empty() {
+        if io::stdout().is_terminal() || entry.is_some() {
+            let must_join = matches!(
+                entry,
+                Some(ClusterEntryMode::Join(_) | ClusterEntryMode::Rejoin)
+            );
+            return summary::print(client, options, must_join).await;
+        }
+        warn_unresolved(client, &options.peers).await;
+    }
+
+    out(&format!("{}\n", daemon.unwrap_or_default()));
+    Ok(())
 }
 
 /// Fails if a daemon runs, or is about to.
@@ -433,14 +515,15 @@ fn run_in_foreground(
     })?;
 
     if !configured.is_saved_elsewhere {
-        // A refused range must not be saved: the next launch would keep it.
+        // Validate before saving, because the next launch would otherwise inherit a rejected range.
         weave_daemon::check_options(&options).map_err(fatal)?;
         configured.save(env);
     }
     drop(command_lock);
 
     if std::env::var_os(DETACHED).is_some() {
-        // All paths are absolute by now, and the daemon must not keep a file system busy.
+        // Leave the working directory, so that the daemon doesn't keep its file system from being
+        // unmounted. All paths are absolute by now.
         let _ = std::env::set_current_dir("/");
     }
     let result = weave_daemon::run(options);
@@ -454,8 +537,9 @@ fn run_in_foreground(
     result.map_err(|e| failure!("FATA: {e:#}"))
 }
 
-/// Warns before the start, because the daemon's report forgets the loss as soon as a peer has sent
-/// the address ring.
+/// Warns if this host has run weave before but its data file is gone. This is checked before the
+/// start, because the daemon stops reporting the loss as soon as a peer has sent it the address
+/// ring.
 async fn warn_of_lost_data(options: &LaunchOptions) -> Outcome {
     let store = options.paths.data_dir.join(store::FILE_NAME);
     if store.metadata().is_ok_and(|file| file.len() > 0)

@@ -1,5 +1,5 @@
-//! Output of `weave launch` at a terminal: waits for the first connections, and says what came of
-//! them.
+//! Output of `weave launch` at a terminal: waits for the first connections to other hosts, and
+//! reports their state.
 
 use std::time::{Duration, Instant};
 
@@ -78,7 +78,8 @@ pub(super) async fn print(
     }
 }
 
-/// Returns whether the roster shows that no further host will be reported.
+/// Returns whether all members of the roster are connected, so that there is nobody left to wait
+/// for.
 fn has_all_members(report: &Report) -> bool {
     report.cluster.as_ref().is_some_and(|cluster| {
         let mut members = cluster.hosts.iter().filter(|host| !host.role.is_excluded());

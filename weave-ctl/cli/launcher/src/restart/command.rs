@@ -1,5 +1,8 @@
-//! `weave restart` (cli.md 4.15): replaces the daemon by one of this program, while the fast path
-//! goes on.
+//! `weave restart`: replaces the running daemon with one from this binary, while the fast path
+//! keeps forwarding (cli.md 4.15).
+//!
+//! `RunningDaemon` records how the old daemon was started, so that the new one starts in the same
+//! way.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
@@ -15,7 +18,8 @@ use crate::launch::{check_tls, checked, in_own_session, saved, with_current_file
 use crate::stop::EndedBy;
 use crate::{Env, Failure, Outcome, block_on, need_root, note, stop};
 
-/// Variables through which systemd or the supervisor talks to one process.
+/// Variables that systemd or the supervisor sets for one specific process. A new daemon must not
+/// inherit them.
 const OF_PARENT: [&str; 8] = [
     weave_daemon::watchdog::SUPERVISOR_VARIABLE,
     "WATCHDOG_PID",
@@ -28,8 +32,8 @@ const OF_PARENT: [&str; 8] = [
 ];
 /// Number of log lines that are shown if the service does not start.
 const LOG_LINES: usize = 8;
-/// File in the run directory whose lock lets one start, restart, restore or change of options
-/// happen at a time. Only root can open it, and it is closed on exec.
+/// Lock file in the run directory that serializes starts, restarts, restores and changes of
+/// options. Only root can open it, and it is closed on exec.
 const LOCK: &str = "weave-restart.lock";
 
 /// Replaces the daemon by one with the current configuration.
@@ -43,7 +47,8 @@ pub fn restart(env: &Env) -> Outcome {
     if let Some(layers) = saved::read(&env.paths)? {
         let wanted = with_current_file(&layers, env)
             .map_err(|failure| failure!("{}\nThe daemon keeps running unchanged.", failure.text))?;
-        // For any other daemon, `launch` checks the certificates, in that daemon's environment.
+        // Check the certificates here only for the systemd service. For other daemons, `launch`
+        // checks them in the daemon's own environment.
         if matches!(running, RunningDaemon::Service) && wanted.file != layers.file {
             let options = checked(&wanted, env)?;
             check_tls(&options.proxy, options.docker_api.as_ref())?;
@@ -85,7 +90,7 @@ fn lock_failure(path: &std::path::Path, error: &io::Error) -> Failure {
     }
 }
 
-/// Running daemon, by the way in which it was started.
+/// The running daemon, classified by how it was started.
 pub(crate) enum RunningDaemon {
     /// Daemon that `weave launch` has started, with its environment variables.
     Launched(Vec<(OsString, OsString)>),
@@ -97,8 +102,8 @@ impl RunningDaemon {
     /// Finds the daemon.
     ///
     /// # Errors
-    /// If there is none, if only its parent can start it again, or if a new one could open too few
-    /// files.
+    /// If no daemon runs, if it runs in the foreground of another program, or if the limit on open
+    /// files is too low for a new daemon.
     pub(crate) fn find(env: &Env) -> Result<Self, Failure> {
         let pid =
             stop::own_daemon(&env.paths.run_dir)?.ok_or_else(|| Failure::error(NOT_RUNNING))?;
@@ -109,7 +114,8 @@ impl RunningDaemon {
             .collect();
 
         if environment.iter().any(|(name, _)| name == DETACHED) {
-            // The new daemon inherits the limit of this process.
+            // The new daemon inherits this process's file limit, so check it before stopping the
+            // old daemon.
             weave_daemon::raise_file_limit()
                 .map_err(|error| failure!("{error}\nThe daemon keeps running unchanged."))?;
             return match saved::read(&env.paths)? {
@@ -164,7 +170,8 @@ fn parse_variable(text: &[u8]) -> Option<(OsString, OsString)> {
 
 /// Returns whether the new daemon inherits this variable from the old one.
 fn is_kept(name: &OsString) -> bool {
-    // These variables are among the saved options, which may have been changed since.
+    // Drop variables that set options. Their values are already saved, and may have been changed
+    // since.
     let is_option = weave_config::VARIABLES
         .iter()
         .any(|(variable, _)| name == variable);
@@ -189,11 +196,11 @@ fn resume(environment: &[(OsString, OsString)], lock: &fs::File) -> Outcome {
             .cloned(),
     );
 
-    // An interruption between the end of the old daemon and the start of the new one would leave
-    // none.
+    // Shield the launch from Ctrl-C. If it were interrupted after stopping the old daemon, none
+    // would run.
     in_own_session(&mut launch);
-    // The launch outlives an interruption and saves the options at its end, so it has to hold the
-    // lock too.
+    // Pass the lock on as standard input. The launch keeps running if this command is interrupted,
+    // and still needs the lock when it saves the options.
     launch
         .stdin(lock.try_clone().map_err(cannot_start)?)
         .stdout(Stdio::null());

@@ -36,7 +36,8 @@ pub(super) fn cancel(paths: &Paths, at_boot: AtBoot) -> bool {
         standby::expect_no_daemon(paths);
     } else if weave_process::lock::DaemonLock::holder(&paths.run_dir).is_none() {
         if standby::keeps_dns_port(&paths.run_dir) {
-            // The standby process then releases the port, unless containers use it.
+            // Tell the standby process that no daemon is coming. It releases the port unless
+            // containers use it.
             standby::expect_no_daemon(paths);
         }
         if !standby::keeps_dns_port(&paths.run_dir) {
@@ -61,8 +62,8 @@ pub(super) fn end_standby(run_dir: &Path) {
     standby::end(run_dir);
 }
 
-/// Makes sure that Docker gets answers although no daemon has started, as at a boot without
-/// systemd.
+/// Makes sure that the standby process answers Docker after a launch has failed, for example at
+/// boot on a host without systemd.
 pub(super) fn after_failed_launch(paths: &Paths) {
     if crate::need_root().is_ok() && !standby::is_running(&paths.run_dir) {
         standby::expect_no_daemon(paths);

@@ -33,7 +33,7 @@ const FIRST_DELAY: Duration = Duration::from_secs(1);
 /// Maximum delay before a restart. With the watchdog's timeout added, a hung daemon is replaced
 /// within 30 s.
 const MAX_DELAY: Duration = Duration::from_secs(4);
-/// Running time after which a crash counts as the first one again.
+/// If the daemon has run for this long, its next crash resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// Maximum length of the log in bytes before it is rotated, so that a daemon that keeps crashing
 /// does not fill the disk.
@@ -48,7 +48,7 @@ pub(crate) fn is_running(run_dir: &Path) -> bool {
 /// daemon, if any.
 pub(crate) fn prevent_restart(run_dir: &Path) {
     if let Some(pid) = SUPERVISOR.pid(run_dir) {
-        // The supervisor may have ended meanwhile.
+        // Ignore errors, as the supervisor may have exited in the meantime.
         let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
     }
 }
@@ -64,8 +64,8 @@ pub(super) fn end(run_dir: &Path) {
 pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
     SUPERVISOR.set_process_name();
 
-    // An interrupted launch may just have started another supervisor: this daemon will then find
-    // the lock held.
+    // Don't overwrite the PID file of a supervisor that an interrupted launch has left running. Our
+    // daemon will then find the lock held, and exit.
     if !is_running(&paths.run_dir) {
         SUPERVISOR
             .write_pid_file(&paths.run_dir, std::process::id())
@@ -79,8 +79,8 @@ pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
         launched_flag.store(true, Ordering::Release);
     });
 
-    // Paths in the arguments are relative to the directory of `launch`. The supervisor itself must
-    // not keep a file system busy.
+    // Remember the working directory for the daemon, whose arguments may be relative paths. Then
+    // leave it, so that the supervisor doesn't keep its file system from being unmounted.
     let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
     let _ = std::env::set_current_dir("/");
     let ended = block_on(async {
@@ -116,7 +116,8 @@ async fn supervise(
     launched: &AtomicBool,
 ) -> io::Result<u8> {
     let mut terminated = signal(SignalKind::terminate())?;
-    // An upgrade replaces the file, after which the kernel reports this path as deleted.
+    // Look up the path only once. After an upgrade has replaced the file, the kernel reports it as
+    // deleted.
     let program = std::env::current_exe()?;
 
     let mut failures = 0;
@@ -129,7 +130,7 @@ async fn supervise(
                     status = daemon.wait() => break status,
                     _ = terminated.recv() => stopping = true,
                     () = wait_for_silence(&mut heartbeats) => {
-                        // The daemon may have ended meanwhile.
+                        // Ignore errors, as the daemon may have exited in the meantime.
                         let _ = daemon.start_kill();
                         let timeout = watchdog::TIMEOUT;
                         warn(&paths.log(), &format!("the watchdog killed the daemon, which was unresponsive for {timeout:?}"));
@@ -167,8 +168,9 @@ async fn supervise(
     }
 }
 
-/// Completes when the daemon has sent no heartbeat for the watchdog's timeout. The time is counted
-/// in intervals, so that a pause of the whole host counts as only one interval.
+/// Completes when the daemon has sent no heartbeat for the watchdog's timeout. It counts intervals
+/// instead of reading the clock, so that suspending the whole host does not look like a hung
+/// daemon.
 async fn wait_for_silence(heartbeats: &mut UnixStream) {
     let mut silence = Duration::ZERO;
     let mut received = [0; 64];
@@ -215,7 +217,7 @@ pub(crate) fn log(path: &Path) -> io::Result<(File, File)> {
         fs::rename(path, path.with_extension("log.old"))?;
     }
 
-    // The log names containers and their denied connections.
+    // Only root may read the log, because it names containers and their denied connections.
     let log = File::options()
         .create(true)
         .append(true)
@@ -227,7 +229,7 @@ pub(crate) fn log(path: &Path) -> io::Result<(File, File)> {
 fn warn(path: &Path, message: &str) {
     let time = log_time(SystemTime::now());
     let text = format!("WARN: {time} {message}\n");
-    // A full disk must not end the supervisor.
+    // Ignore errors, because a full disk must not end the supervisor.
     let _ = log(path).and_then(|(mut log, _)| log.write_all(text.as_bytes()));
 }
 

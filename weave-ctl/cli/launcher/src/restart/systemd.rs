@@ -58,8 +58,8 @@ const VARIABLES: [&str; 11] = [
 /// Variables that the daemon does not get.
 const EXCLUDED_VARIABLES: [&str; 3] = [DETACHED, "WEAVE_FOREGROUND", "WEAVE_PASSWORD"];
 
-/// Returns the drop-in with the options of the launch. They are not written to
-/// `/etc/default/weave`, which belongs to the administrator.
+/// Returns the path of the drop-in that stores the options of a launch. They are not written to
+/// `/etc/default/weave`, because that file belongs to the administrator.
 fn drop_in(unit: &str) -> PathBuf {
     format!("{UNIT_DIR}/{unit}.d/weave-launch.conf").into()
 }
@@ -90,8 +90,7 @@ pub(crate) fn runs(pid: i32) -> bool {
     is_available() && property("MainPID") == pid.to_string()
 }
 
-/// Returns whether the unit ends its daemon by the signal that keeps traffic flowing, when it is
-/// restarted.
+/// Returns whether `systemctl restart` ends the daemon with SIGUSR1, which keeps traffic flowing.
 pub(super) fn restart_keeps_traffic() -> bool {
     property("RestartKillSignal") == libc::SIGUSR1.to_string()
 }
@@ -111,7 +110,7 @@ pub(crate) fn journal() -> Command {
 /// How systemd brings up the daemon.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SystemctlVerb {
-    /// Also enables the service at boot.
+    /// Starts the service, and enables it at boot.
     Start,
     /// Ends the old daemon first. Whether the service starts at boot stays as it is.
     Restart,
@@ -158,7 +157,7 @@ fn install_and_start(
     write_unit_file(&drop_in(SERVICE), service_options)?;
     write_unit_file(&drop_in(STANDBY), &standby_options(program, paths))?;
 
-    // `weave logs` would take the file of an earlier daemon for the log of this one.
+    // Move an earlier daemon's log file away, or `weave logs` would show it instead of the journal.
     let _ = fs::rename(paths.log(), paths.log().with_extension("log.old"));
 
     let restarts = verb == SystemctlVerb::Restart;
@@ -178,7 +177,7 @@ fn install_and_start(
 fn write_units() -> io::Result<()> {
     for (unit, template) in TEMPLATES {
         let path = Path::new(UNIT_DIR).join(unit);
-        // Any other file is the administrator's.
+        // Never overwrite a unit that the administrator has written.
         if !path.exists() || is_generated(unit) {
             write_unit_file(&path, &format!("{HEADER}{template}"))?;
         }
@@ -186,8 +185,8 @@ fn write_units() -> io::Result<()> {
     Ok(())
 }
 
-/// Writes a unit or a drop-in. systemd shows its settings to all users, and warns about a file that
-/// they can't read.
+/// Writes a unit or a drop-in that all users can read. systemd shows the settings to all users
+/// anyway, and warns about files with stricter permissions.
 fn write_unit_file(path: &Path, text: &str) -> io::Result<()> {
     if let Some(directory) = path.parent() {
         fs::create_dir_all(directory)?;
@@ -250,7 +249,8 @@ fn options(
     }
 
     let directory = directory.display().to_string().replace('%', "%%");
-    // This setting cannot be quoted, and another user may have named the directory.
+    // Replace characters that could inject further settings. This value cannot be quoted, and
+    // another user may have chosen the directory's name.
     let directory = directory.replace(['\n', '\r', '\\'], "?");
     text += &format!("WorkingDirectory=-{directory}\n");
 
@@ -293,7 +293,7 @@ fn quoted(word: &str) -> String {
 /// Exit status and last log lines of a daemon that did not start.
 pub(crate) fn failure(lines: usize) -> (Option<u8>, String) {
     let code = property("ExecMainStatus").parse().ok();
-    // The journal may not have stored the daemon's last line yet.
+    // Flush the journal first, as it may not have stored the daemon's last line yet.
     let _ = Command::new("journalctl").arg("--sync").output();
     let journal = journal().arg(format!("--lines={lines}")).output();
     let lines = journal.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
@@ -304,7 +304,7 @@ pub(crate) fn failure(lines: usize) -> (Option<u8>, String) {
 /// disabled.
 pub(super) fn keep_standby() {
     if is_available() {
-        // The unit may be missing or masked.
+        // Ignore errors, as the unit may be missing or masked.
         let _ = systemctl(&["enable", SOCKET]);
     }
 }
@@ -321,7 +321,7 @@ pub(super) fn stop_standby() {
         }
     }
 
-    // The units may be missing.
+    // Ignore errors, as the unit may be missing.
     let _ = systemctl(&["disable", SOCKET]);
     remove_files(&[STANDBY, SOCKET]);
 }
@@ -348,8 +348,8 @@ fn stop_unit(unit: &str) -> io::Result<()> {
             property_of(unit, "ActiveState").as_str(),
             "inactive" | "failed"
         ) {
-            // A process that failed while it was being stopped would leave the unit in the state
-            // "failed".
+            // Clear the state "failed", which remains if the process failed while it was being
+            // stopped.
             let _ = systemctl(&["reset-failed", unit]);
             return Ok(());
         }
@@ -433,12 +433,14 @@ mod tests {
         };
         let words = ["/weave-ctl", "launch", "host 1"].map(str::to_owned);
         let variables = vec![("WEAVE_MTU".to_owned(), "1300".to_owned())];
+
         let text = options(
             words.into_iter(),
             variables,
             Path::new("/f\nUser=x"),
             &paths,
         );
+
         for line in [
             "EnvironmentFile=",
             "Environment=\"WEAVE_MTU=1300\"",

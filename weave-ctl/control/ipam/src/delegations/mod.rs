@@ -1,8 +1,13 @@
-//! Gossip channel `weave-delegations` (control.md 1.20): the signed records from which the ring
-//! follows in a cluster with host keys.
+//! The gossip channel `weave-delegations` (control.md 1.20). In a cluster with host keys, each host
+//! derives the address ring from the signed records on this channel.
+//!
+//! A *delegation* is a record by which an admin, or the current owner, assigns address ranges to a
+//! host. `Delegations` stores and gossips these records, and computes the `OwnershipTable` from
+//! them. Each record is one line of JSON.
 //!
 //! # Invariants
-//! - Only delegations that count, or may count once an earlier one arrives, are kept.
+//! - A delegation is only kept if it is in force, or may come into force once an earlier one
+//!   arrives.
 //! - The table is up to date with the records and the roster.
 
 pub(crate) mod table;
@@ -27,16 +32,16 @@ use self::table::{Delegation, DelegationSigner, OwnershipTable};
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "weave-delegations";
-/// Limits of the channel, in bytes. Only members have a share; their delegations leave it when an
-/// admin confirms them.
+/// Size limits of the channel, in bytes. The limit per origin applies only to ordinary members,
+/// whose delegations stop counting against it once an admin confirms them.
 const LIMITS: ChannelLimits = ChannelLimits {
     per_origin: 512 << 10,
     ..ChannelLimits::NO_RECORDS
 };
 /// Size from which no further record is added to a message, in bytes.
 const MAX_MESSAGE: usize = 2 << 20;
-/// Bit in the key of a delegation. That of a [`AddressRecordContent::Usage`] is the name of its
-/// host.
+/// Bit that is set in the gossip key of every delegation. It distinguishes them from
+/// [`AddressRecordContent::Usage`] records, whose key is their host's peer name.
 const DELEGATION_BIT: u64 = 1 << 63;
 
 /// Signed record.
@@ -54,8 +59,8 @@ pub struct AddressRecord {
 pub enum AddressRecordContent {
     /// Gives ranges new owners, or confirms their owners.
     Delegation { assignments: Vec<Assignment> },
-    /// Numbers of the signer's addresses that are in use, by the first address of their ring entry.
-    /// The highest version counts.
+    /// How many addresses the signer uses in each of its ring entries, keyed by the entry's first
+    /// address. The record with the highest version wins.
     Usage {
         version: u64,
         used: Vec<(Address, u32)>,
@@ -95,21 +100,23 @@ pub(crate) struct DelegationChanges {
 #[derive(Debug)]
 pub struct Delegations {
     range: Range,
-    /// `None` unless only host keys count.
+    /// The cluster's members; `None` unless the cluster accepts only hosts with keys.
     members: Option<Arc<Members>>,
     records: BTreeMap<u64, StoredDelegation>,
     last_arrival: u64,
     table: OwnershipTable,
     usage: BTreeMap<PeerName, UsageRecord>,
-    /// Checksum of all versions, unless a record has changed since.
+    /// Cached checksum of all versions. It is cleared whenever a record changes.
     checksum: std::sync::OnceLock<Checksum>,
     unannounced: Keys,
-    /// Delegations that have not come by gossip, and have not been broadcast.
+    /// Delegations that were created here or received by unicast, and still have to be broadcast.
     unsent: Keys,
-    /// Changed delegations by arrival; `None` for removed ones.
+    /// Changes that have yet to be saved, keyed by arrival number. `None` means that the delegation
+    /// was removed.
     unsaved: BTreeMap<u64, Option<String>>,
     news: Option<DelegationChanges>,
-    /// Whether a record was refused for its signer since the roster last changed.
+    /// Whether a record was refused because of its signer since the roster last changed. A new
+    /// roster may make it valid.
     has_refused: bool,
 }
 
@@ -117,7 +124,8 @@ fn key_of(digest: Digest) -> u64 {
     u64::from_be_bytes(digest.prefix()) | DELEGATION_BIT
 }
 
-/// Returns the authority that a line has; `None` if it does not count.
+/// Returns the authority with which the key `by` has signed the record `digest`, or `None` if it
+/// has none.
 fn signer(members: &Members, by: PublicKey, digest: Digest) -> Option<DelegationSigner> {
     let roster = members.roster();
     if roster.is_admin(by) {
@@ -133,8 +141,8 @@ fn signer(members: &Members, by: PublicKey, digest: Digest) -> Option<Delegation
 }
 
 impl Delegations {
-    /// Creates the channel from the saved lines, by arrival. They count once [`Self::set_members`]
-    /// is called.
+    /// Creates the channel from the saved records, keyed by arrival number. They take effect once
+    /// [`Self::set_members`] is called.
     pub(crate) fn new(range: Range, saved: BTreeMap<u64, String>) -> Self {
         let mut delegations = Self {
             range,
@@ -173,13 +181,13 @@ impl Delegations {
         delegations
     }
 
-    /// Returns the members, if only host keys count.
+    /// Returns the cluster's members, if it accepts only hosts with keys.
     pub(crate) fn members(&self) -> Option<&Arc<Members>> {
         self.members.as_ref()
     }
 
-    /// Follows a change of the roster. Returns whether neighbours may have records that this host
-    /// lacks now.
+    /// Applies a new roster. Returns whether this host should compare its records with its
+    /// neighbours' again, because it may now be missing some.
     pub(crate) fn set_members(&mut self, members: Arc<Members>) -> bool {
         self.usage.retain(|host, _| members.is_member(*host));
         let is_first = self.members.replace(members).is_none();
@@ -205,13 +213,15 @@ impl Delegations {
             .count()
     }
 
-    /// Returns the delegations by a key on which the table rests, for its revocation to keep.
+    /// Returns the delegations signed by `key` that the ownership table depends on. A revocation of
+    /// that key lists them, so that they stay valid.
     #[must_use]
     pub fn signed_by(&self, key: PublicKey) -> BTreeSet<Digest> {
         let in_force: Keys = self.table.parts().map(|part| part.source).collect();
         let signed = self.records.iter().filter(|(_, stored)| stored.by == key);
 
-        // An admin's delegation also counts as the start of a chain.
+        // Keep all of an admin's delegations, because each may be the start of a chain of later
+        // ones.
         let is_admin = self
             .members
             .as_ref()
@@ -223,7 +233,8 @@ impl Delegations {
         kept.map(|(_, stored)| stored.digest).collect()
     }
 
-    /// Returns whether later delegations may rest on this one.
+    /// Returns whether a part of this delegation has since been reassigned, so that later
+    /// delegations may depend on it.
     fn is_passed_on(&self, delegation: &StoredDelegation) -> bool {
         let mut assignments = delegation.assignments.iter();
         assignments.any(|old| {
@@ -233,7 +244,7 @@ impl Delegations {
         })
     }
 
-    /// Returns whether the allocator has to look at the channel.
+    /// Returns whether there are changes that the allocator has not processed yet.
     #[must_use]
     pub fn has_news(&self) -> bool {
         self.news.is_some()
@@ -253,7 +264,7 @@ impl Delegations {
         !self.unsent.is_empty()
     }
 
-    /// Broadcasts the delegations that have not come by gossip.
+    /// Broadcasts the delegations that were created here or received by unicast.
     pub fn send(&mut self, out: &mut dyn ChannelContext) {
         let unsent = std::mem::take(&mut self.unsent);
         self.broadcast(out, unsent);
@@ -273,8 +284,8 @@ impl Delegations {
         )
     }
 
-    /// Signs and applies a delegation. Returns its line; `None`, without any change, if it does not
-    /// count.
+    /// Signs and applies a delegation, and returns its signed line. If the delegation would have no
+    /// effect, it is discarded and `None` is returned.
     pub(crate) fn delegate(&mut self, assignments: Vec<Assignment>) -> Option<String> {
         let line = self.sign(AddressRecordContent::Delegation { assignments })?;
         let key = self.store(&line, u64::MAX, None)?;
@@ -301,7 +312,8 @@ impl Delegations {
         }
     }
 
-    /// Takes delegations that their signer has sent directly, and passes the new ones on.
+    /// Merges delegations that their signer has sent by unicast, and queues the new ones for
+    /// broadcast.
     pub(crate) fn receive_directly(&mut self, out: &dyn ChannelContext, payload: &[u8]) {
         let new = self.merge(out, payload, None);
         self.unsent.extend(new);
@@ -375,35 +387,47 @@ impl Delegations {
                 )
             }
             AddressRecordContent::Delegation { assignments } => {
-                let signed = self.records.values().filter(|stored| stored.by == by);
-                let size = signed.map(|stored| stored.line.len()).sum::<usize>() + line.len();
-                let has_room =
-                    size <= LIMITS.per_origin || !matches!(signer, DelegationSigner::Member(_));
-                let is_valid = assignments.iter().all(|assignment| {
-                    assignment.range.size() > 0
-                        && assignment.range.end <= UNICAST.end.max(of.end)
-                        && assignment.version <= ceiling
-                });
-                if !has_room || !is_valid {
-                    return None;
-                }
-
-                self.last_arrival += 1;
-                let arrival = self.last_arrival;
-                self.unsaved.insert(arrival, Some(line.clone()));
-                self.records.insert(
-                    key_of(digest),
-                    StoredDelegation {
-                        line,
-                        digest,
-                        by,
-                        arrival,
-                        assignments,
-                    },
-                );
-                Some(key_of(digest))
+                let delegation = StoredDelegation {
+                    line,
+                    digest,
+                    by,
+                    arrival: self.last_arrival + 1,
+                    assignments,
+                };
+                self.store_delegation(delegation, signer, ceiling)
             }
         }
+    }
+
+    /// Stores a delegation unless it is invalid, or its signer has used up its size limit. Returns
+    /// its key.
+    fn store_delegation(
+        &mut self,
+        delegation: StoredDelegation,
+        signer: DelegationSigner,
+        ceiling: u64,
+    ) -> Option<u64> {
+        let signed = self
+            .records
+            .values()
+            .filter(|stored| stored.by == delegation.by);
+        let size = signed.map(|stored| stored.line.len()).sum::<usize>() + delegation.line.len();
+        let has_room = size <= LIMITS.per_origin || !matches!(signer, DelegationSigner::Member(_));
+        let is_valid = delegation.assignments.iter().all(|assignment| {
+            assignment.range.size() > 0
+                && assignment.range.end <= UNICAST.end.max(self.range.end)
+                && assignment.version <= ceiling
+        });
+        if !has_room || !is_valid {
+            return None;
+        }
+
+        let key = key_of(delegation.digest);
+        self.last_arrival = delegation.arrival;
+        self.unsaved
+            .insert(delegation.arrival, Some(delegation.line.clone()));
+        self.records.insert(key, delegation);
+        Some(key)
     }
 
     fn store_usage(&mut self, by: PublicKey, usage: UsageRecord) -> Option<u64> {
@@ -427,7 +451,8 @@ impl Delegations {
         self.checksum.take();
     }
 
-    /// Computes the table, and removes the delegations that do not count any more.
+    /// Recomputes the ownership table, and removes the delegations that can no longer have any
+    /// effect.
     fn evaluate(&mut self) {
         let Some(members) = &self.members else {
             return;
@@ -494,7 +519,8 @@ impl RecordSet for Delegations {
         self.records.keys().copied().chain(usage).collect()
     }
 
-    /// A delegation never changes.
+    /// Delegations are immutable, so they all have the same version. Only usage records have real
+    /// versions.
     fn version(&self, key: u64) -> Option<Version> {
         let delegation = self
             .records
@@ -520,7 +546,8 @@ impl RecordSet for Delegations {
         let neighbour = out.neighbour().map(|neighbour| neighbour.name);
         let new = self.merge(out, payload, neighbour);
 
-        // A message with a large delegation may be only a part of what the neighbour has.
+        // Count the neighbour as synchronised only once the table has no gaps, because large
+        // delegations may be spread over several messages.
         if let Some(neighbour) = neighbour
             && self.table.gaps(self.range).is_empty()
         {
@@ -544,7 +571,8 @@ impl RecordSet for Delegations {
         lines
     }
 
-    /// A starting neighbour waits to hear that there are no delegations.
+    /// With host keys, the channel gossips even if it is empty, because a starting neighbour waits
+    /// to hear that there are no delegations.
     fn is_silent(&self) -> bool {
         self.members.is_none()
     }

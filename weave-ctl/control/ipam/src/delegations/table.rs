@@ -1,8 +1,10 @@
-//! Ownership table that follows from a set of delegations (control.md 1.20).
+//! `OwnershipTable`: which host owns each address range, computed from a set of signed delegations
+//! (control.md 1.20).
 //!
-//! Each address has a version. An admin assigns it in any version, and the highest counts. After
-//! that its owner passes it on in the next version, and so forth. If an owner has signed one
-//! version twice, the delegation that arrived first counts until an admin confirms one.
+//! Every assignment of a range has a version. An admin may assign a range with any version, and the
+//! highest one wins. The owner can then pass the range on with the next version, and so on. If an
+//! owner has signed two assignments with the same version, the one that arrived first applies until
+//! an admin confirms one of them.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +14,10 @@ use weave_types::name::PeerName;
 
 use crate::space::span;
 
-/// Members cannot give further parts to a host that has this many. Otherwise a member could
-/// fragment the table.
+/// Once a host owns this many separate ranges, only admins can give it more. This stops a member
+/// from fragmenting the table.
 pub(crate) const MAX_PARTS_FROM_MEMBERS: usize = 512;
-/// Size of the table from which only admins can split parts.
+/// Once the table has this many ranges, only admins can split them further.
 pub(crate) const MAX_PARTS: usize = 1 << 15;
 
 /// Range with its owner.
@@ -56,8 +58,8 @@ impl From<Assignment> for Fields {
     }
 }
 
-/// Authority of a delegation's signer. Of two equal assignments, the one with more authority
-/// counts.
+/// Authority of a delegation's signer, in ascending order. It breaks ties between otherwise equal
+/// assignments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DelegationSigner {
     /// Member with this name, who can pass on only what it owns.
@@ -67,7 +69,7 @@ pub(super) enum DelegationSigner {
     Admin,
 }
 
-/// Delegation, as far as the table depends on it.
+/// The parts of a stored delegation that are needed to compute the table.
 pub(super) struct Delegation<'a> {
     pub(super) key: u64,
     /// Number that grows with each delegation that arrives on this host.
@@ -80,13 +82,14 @@ pub(super) struct Delegation<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct OwnershipPart {
     pub(crate) assignment: Assignment,
-    /// Key of its delegation.
+    /// Gossip key of the delegation that contains this assignment.
     pub(super) source: u64,
-    /// Whether a present admin has signed that.
+    /// Whether that delegation was signed by a host that is still an admin.
     pub(crate) is_confirmed: bool,
 }
 
-/// Disjoint parts by their first address. There are gaps until all delegations have arrived.
+/// Disjoint address ranges with their owners, keyed by first address. There are gaps until all
+/// delegations have arrived.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct OwnershipTable(BTreeMap<Address, OwnershipPart>);
 
@@ -105,7 +108,8 @@ impl OwnershipTable {
             })
             .collect();
 
-        // A longer delegation replaces the shorter ones that it repeats.
+        // Later entries overwrite earlier ones. On a tie, sort the delegation with more assignments
+        // last, so that it replaces the shorter ones that it repeats.
         all.sort_by_key(|(delegation, part)| {
             (
                 part.version,
@@ -123,8 +127,8 @@ impl OwnershipTable {
         table
     }
 
-    /// Applies what members have passed on. `is_listed` tells whether the roster has a host, and
-    /// `is_admin` whether as an admin.
+    /// Applies the transfers that ordinary members have signed. `is_listed` tells whether a host is
+    /// in the roster, and `is_admin` whether it is an admin.
     pub(super) fn follow_members(
         &mut self,
         delegations: &[Delegation<'_>],
@@ -193,7 +197,7 @@ impl OwnershipTable {
         self.0.insert(start, part);
     }
 
-    /// Splits the part that has addresses on both sides of a boundary.
+    /// Splits the part that contains `at`, if any, so that a part begins at that address.
     fn split(&mut self, at: Address) {
         if let Some((_, part)) = self.0.range_mut(..at).next_back()
             && part.assignment.range.end > at
@@ -247,8 +251,8 @@ impl OwnershipTable {
         gaps
     }
 
-    /// Returns whether all addresses of an assignment have reached its version, so that it can
-    /// never count again.
+    /// Returns whether all addresses of `old` are assigned with at least its version, so that it
+    /// can never apply again.
     pub(super) fn supersedes(&self, old: &Assignment) -> bool {
         self.gaps(old.range).is_empty()
             && self
@@ -271,36 +275,43 @@ mod tests {
     /// Takes signer, first address, size, owner and version of each delegation in the order of
     /// arrival. Returns the owners of the addresses 0 to 7.
     fn owners(signed: &[(u64, u32, u32, u64, u64)]) -> String {
-        let assignments = Vec::from_iter(signed.iter().map(|&(_, start, size, owner, version)| {
-            [Assignment::from((start, size, peer(owner), version, None))]
-        }));
-        let delegations = Vec::from_iter((0..).zip(signed).zip(&assignments).map(
-            |((arrival, one), assignments)| Delegation {
+        let assignments: Vec<_> = signed
+            .iter()
+            .map(|&(_, start, size, owner, version)| {
+                [Assignment::from((start, size, peer(owner), version, None))]
+            })
+            .collect();
+        let delegations: Vec<_> = (0..)
+            .zip(signed)
+            .zip(&assignments)
+            .map(|((arrival, &(signer, ..)), assignments)| Delegation {
                 key: arrival,
                 arrival,
-                signer: if one.0 == ADMIN {
+                signer: if signer == ADMIN {
                     DelegationSigner::Admin
                 } else {
-                    DelegationSigner::Member(peer(one.0))
+                    DelegationSigner::Member(peer(signer))
                 },
                 assignments,
-            },
-        ));
+            })
+            .collect();
+
         let mut table = OwnershipTable::of_admins(&delegations);
         table.follow_members(
             &delegations,
             |host| host < peer(9),
             |host| host == peer(ADMIN),
         );
-        let owner = |address| {
-            table
-                .within(span(address, address + 1))
-                .next()
-                .map(|one| one.owner.as_u64())
-        };
-        (0..8)
-            .map(|address| owner(address).map_or("-".to_owned(), |host| host.to_string()))
-            .collect()
+
+        (0..8).map(|address| owner_text(&table, address)).collect()
+    }
+
+    /// Returns the number of the peer that owns an address, or `-`.
+    fn owner_text(table: &OwnershipTable, address: Address) -> String {
+        match table.within(span(address, address + 1)).next() {
+            Some(assignment) => assignment.owner.as_u64().to_string(),
+            None => "-".to_owned(),
+        }
     }
 
     #[test]
@@ -311,10 +322,12 @@ mod tests {
             (ADMIN, 4, 4, 3, 1),
         ];
         let after = |more: &[_]| owners(&[&base, more].concat());
+
         assert_eq!(after(&[]), "11223333");
         for version in [0, 1, 2, 100, u64::MAX] {
             assert_eq!(after(&[(3, 0, 4, 3, version)]), "11223333", "a theft");
         }
+
         assert_eq!(
             after(&[(3, 0, 6, 4, 2)]),
             "11224433",
@@ -346,6 +359,7 @@ mod tests {
     #[test]
     fn of_two_gifts_of_one_block_the_first_counts_until_an_admin_decides() {
         let twice = [(ADMIN, 0, 8, 2, 0), (2, 0, 4, 4, 1), (2, 2, 4, 3, 1)];
+
         assert_eq!(owners(&twice), "44443322");
         assert_eq!(
             owners(&[&twice[..], &[(ADMIN, 2, 4, 3, 1)]].concat()),

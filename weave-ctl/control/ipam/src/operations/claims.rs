@@ -170,8 +170,8 @@ impl Allocator {
         IpamError::OtherPeer(cidr, owner, details)
     }
 
-    /// Fails the claims for `range` after a refusal by the peer `from`. Only a refusal for exactly
-    /// the claimed address, by its owner, is final.
+    /// Handles the refusal of the peer `from` to give up `range`. A pending claim fails only if
+    /// `range` is exactly the claimed address and `from` owns it. All other claims stay pending.
     pub(crate) fn on_space_denied(&mut self, now: Now, from: PeerName, range: Range) {
         if range.size() == 1 && self.ring.owner(range.start) == Some(from) {
             self.on_recovery_refused(now, from, range.start);

@@ -1,7 +1,8 @@
 //! Admissions of ephemeral hosts, which leave the roster without a trace (wire.md 13.7).
 //!
-//! An admin numbers these admissions. One record of its own, which each later one replaces, says
-//! which numbers have expired.
+//! Each admin numbers the ephemeral admissions that it signs, and publishes an *expiry* record that
+//! says which numbers have expired. Each expiry replaces the admin's previous one, and expired
+//! admissions are dropped.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,9 +18,9 @@ use super::{
 /// Terms on which an ephemeral host is admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LeaseTerms {
-    /// Number of the admission among those of its signer.
+    /// Sequence number among the ephemeral admissions that the same admin has signed.
     pub serial: u64,
-    /// Absence after which the host is removed, in seconds.
+    /// Number of seconds that the host can be silent before it is removed.
     pub absence: u32,
 }
 
@@ -27,12 +28,12 @@ pub struct LeaseTerms {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lease {
     pub terms: LeaseTerms,
-    /// Admin that has signed it.
+    /// Admin that signed the admission and acts as the host's lease server.
     pub lease_server: PublicKey,
 }
 
 impl Lease {
-    /// Returns the absence after which the host is removed.
+    /// Returns how long the host can be silent before it is removed.
     #[must_use]
     pub fn absence(&self) -> Duration {
         Duration::from_secs(self.terms.absence.into())
@@ -56,7 +57,8 @@ impl SignedStatement {
         })
     }
 
-    /// Returns whether the record will be dropped, so that no other may refer to it.
+    /// Returns whether the record will eventually be dropped from the roster. Other records must
+    /// not refer to such a record.
     pub(super) fn is_transient(&self) -> bool {
         self.lease().is_some() || matches!(self.statement, RosterStatement::Expire { .. })
     }
@@ -115,13 +117,13 @@ impl Roster {
         leases.filter(move |(_, lease)| lease.lease_server == admin)
     }
 
-    /// Returns the lease server of a host, if that is ephemeral.
+    /// Returns the lease server of an ephemeral host; `None` for a permanent host.
     #[must_use]
     pub fn lease_server_of(&self, host: &RosterHost) -> Option<&RosterHost> {
         self.hosts.get(&host.lease?.lease_server)
     }
 
-    /// Returns a number above all that an admin has used.
+    /// Returns the next unused sequence number for the ephemeral admissions of `admin`.
     #[must_use]
     pub fn next_serial(&self, admin: PublicKey) -> u64 {
         let signed = self.records.values().filter(|record| record.by == admin);
@@ -132,13 +134,20 @@ impl Roster {
         next.max().unwrap_or_default()
     }
 
-    /// Returns the statement by which an admin removes these of its ephemeral hosts.
+    /// Returns the statement with which `admin` removes the ephemeral hosts that have the given
+    /// `keys`.
     #[must_use]
     pub fn expiry(&self, admin: PublicKey, keys: &[PublicKey]) -> RosterStatement {
         let keys: BTreeSet<_> = keys.iter().collect();
-        let leases = self.records.values().filter(|record| {
-record.by == admin && matches!(&record.statement, RosterStatement::Admit { key, .. } if !keys.contains(key))
-}).filter_map(|record| record.lease());
+        let leases = self
+            .records
+            .values()
+            .filter(|record| record.by == admin)
+            .filter(|record| match &record.statement {
+                RosterStatement::Admit { key, .. } => !keys.contains(key),
+                _ => false,
+            })
+            .filter_map(|record| record.lease());
 
         RosterStatement::Expire {
             below: self.next_serial(admin),
@@ -146,8 +155,8 @@ record.by == admin && matches!(&record.statement, RosterStatement::Admit { key, 
         }
     }
 
-    /// Finds the expired admission of a key among the lines that its host presents. Returns the
-    /// lease server, the ID of the token and the names of the host.
+    /// Checks whether the admission that a host presents in `chain` has expired. If so, returns the
+    /// key of its lease server, the ID of the token that it joined with, and its name and nickname.
     #[must_use]
     pub fn expired_admission(
         &self,

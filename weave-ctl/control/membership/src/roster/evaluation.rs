@@ -1,20 +1,20 @@
-//! Decides which signed statements count, and so who is a member.
+//! Decides which signed statements are valid (*count*), and from that, who is a member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{
-    Applicant, HostRole, PublicKey, Revocations, Roster, RosterHost, RosterStatement,
+    Applicant, Digest, HostRole, PublicKey, Revocations, Roster, RosterHost, RosterStatement,
     SignedStatement, ephemeral, gossip_key,
 };
 
-/// Maximum number of rounds in which revocations of revokers are resolved. Those that are left open
-/// count.
+/// Maximum number of rounds for resolving revocations whose signers were themselves revoked.
+/// Revocations that are still undecided after that are applied.
 const MAX_ROUNDS: usize = 16;
 
 impl Roster {
-    /// Returns the records that count if these revocations do, each after the admission of its
-    /// signer.
+    /// Returns the records that are valid, assuming that `revocations` are. Each record comes after
+    /// the admission of its signer.
     pub(super) fn counting<'a>(
         root: PublicKey,
         records: &'a [Arc<SignedStatement>],
@@ -40,7 +40,7 @@ impl Roster {
         found
     }
 
-    /// Returns the revocations that still count if `others` do.
+    /// Returns the revocations that remain valid, assuming that `others` are valid.
     fn revocations_left_by(
         root: PublicKey,
         records: &[Arc<SignedStatement>],
@@ -49,8 +49,9 @@ impl Roster {
         Revocations::among(Self::counting(root, records, others))
     }
 
-    /// Returns the revocations that surely count, and those that may: they differ if admins have
-    /// revoked each other. This is the alternating fixpoint of Van Gelder (1989).
+    /// Returns the revocations that are certainly valid, and those that are possibly valid. The two
+    /// sets differ if admins have revoked each other. This is the alternating fixpoint of Van
+    /// Gelder (1989).
     pub(super) fn resolve(
         root: PublicKey,
         records: &[Arc<SignedStatement>],
@@ -70,6 +71,7 @@ impl Roster {
         (sure, possible)
     }
 
+    /// Builds the roster that follows from `records` in the cluster whose recovery key is `root`.
     pub(super) fn evaluate(root: PublicKey, records: &[Arc<SignedStatement>]) -> Self {
         let mut rooted = Self::counting(root, records, &Revocations::default());
         ephemeral::drop_obsolete(&mut rooted);
@@ -80,7 +82,7 @@ impl Roster {
             .collect();
         let sorted: Vec<_> = records.values().cloned().collect();
 
-        // Apply every revocation that may count, so that admins who have revoked each other are all
+        // Apply every possibly valid revocation, so that admins who have revoked each other are all
         // excluded.
         let (sure, revocations) = Self::resolve(root, &sorted);
         let valid: Vec<_> = Self::counting(root, &sorted, &revocations)
@@ -88,11 +90,54 @@ impl Roster {
             .cloned()
             .collect();
 
-        let mut hosts = BTreeMap::new();
+        let StatementEffects {
+            hosts,
+            is_locked,
+            kept_at_lock,
+        } = StatementEffects::of(&valid, &sorted, &revocations);
+
+        let contested = revocations
+            .of
+            .keys()
+            .filter(|key| !sure.of.contains_key(key));
+        Self {
+            root,
+            records,
+            contested: contested.copied().collect(),
+            revocations,
+            admins: valid
+                .iter()
+                .filter_map(|record| record.admits_admin())
+                .collect(),
+            valid,
+            hosts,
+            is_locked,
+            kept_at_lock,
+        }
+    }
+}
+
+/// The hosts and the lock state that result from applying a roster's statements.
+struct StatementEffects {
+    hosts: BTreeMap<PublicKey, RosterHost>,
+    is_locked: bool,
+    kept_at_lock: BTreeSet<Digest>,
+}
+
+impl StatementEffects {
+    /// Applies the `valid` records. Then goes through `all` records, so that hosts whose admission
+    /// is invalid are listed too.
+    fn of(
+        valid: &[Arc<SignedStatement>],
+        all: &[Arc<SignedStatement>],
+        revocations: &Revocations,
+    ) -> Self {
+        let mut hosts: BTreeMap<PublicKey, RosterHost> = BTreeMap::new();
         let mut is_locked = false;
-        let mut kept_at_lock = BTreeSet::new();
+        let mut kept_at_lock: BTreeSet<Digest> = BTreeSet::new();
         let mut changes = BTreeMap::new();
-        for (position, record) in valid.iter().chain(sorted.iter()).enumerate() {
+
+        for (position, record) in valid.iter().chain(all.iter()).enumerate() {
             let counts = position < valid.len();
             match &record.statement {
                 RosterStatement::Admit {
@@ -120,8 +165,8 @@ impl Roster {
                     host.lease = host.lease.max(lease);
                     host.role = host.role.max(role);
                 }
-                // Nothing opens a cluster again, not even the revocation of the admin who has
-                // locked it.
+                // A lock applies even if its signer was revoked, so that a revocation can never
+                // re-enable the password.
                 RosterStatement::Lock { keeps } => {
                     is_locked = true;
                     if counts {
@@ -149,20 +194,7 @@ impl Roster {
             }
         }
 
-        let contested = revocations
-            .of
-            .keys()
-            .filter(|key| !sure.of.contains_key(key));
         Self {
-            root,
-            records,
-            contested: contested.copied().collect(),
-            revocations,
-            admins: valid
-                .iter()
-                .filter_map(|record| record.admits_admin())
-                .collect(),
-            valid,
             hosts,
             is_locked,
             kept_at_lock,

@@ -1,4 +1,6 @@
-//! Scope and grants of a host, which admins set (wire.md 13.9).
+//! Permissions that admins set for a host (wire.md 13.9). A *scope* limits the host to certain
+//! projects. *Grants* let it use networks, addresses or domains that are not its own. `Grants`
+//! stores both, and the roster records each update as a `GrantsChange`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,23 +22,23 @@ pub struct Grants {
     /// Named networks that a host with a scope may use besides those of its projects.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub networks: BTreeSet<String>,
-    /// Prefixes that it may use besides its own addresses, without host bits.
+    /// Prefixes that the host may use besides its own addresses, without host bits.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub addresses: BTreeSet<IpNetwork>,
-    /// Domains in which it may have names with dots, in lower case and without a final dot.
+    /// Domains under which the host may register DNS names, in lower case and without a final dot.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub domains: BTreeSet<String>,
-    /// Whether it may own more than half of a subnet.
+    /// Whether the host may own more than half of a subnet.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_no_quota: bool,
 }
 
-/// Change of [`Grants`]. It names only what differs, so that it undoes nothing that another admin
-/// has changed meanwhile.
+/// Change to a host's [`Grants`]. It lists only the differences, so that it does not undo a
+/// concurrent change by another admin.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GrantsChange {
-    /// New projects; `None` if they stay.
+    /// New set of projects to which the host is limited; `None` leaves the set unchanged.
     #[serde(skip_serializing_if = "Option::is_none")]
     scope: Option<BTreeSet<String>>,
     #[serde(skip_serializing_if = "Grants::is_default")]
@@ -57,7 +59,7 @@ impl Grants {
         *self == Self::default()
     }
 
-    /// Returns the grants that `other` lacks, without a scope.
+    /// Returns the grants that are in `self` but not in `other`. The result has no project limit.
     fn without(&self, other: &Self) -> Self {
         Self {
             projects: BTreeSet::new(),
@@ -84,22 +86,23 @@ impl Grants {
 }
 
 impl RosterHost {
-    /// Returns whether the host is limited to some projects. An admin never is, as it could lift
-    /// the limit.
+    /// Returns whether the host is limited to certain projects. Always false for an admin, which
+    /// could lift the limit itself.
     #[must_use]
     pub fn has_scope(&self) -> bool {
         self.role != HostRole::Admin && !self.grants.projects.is_empty()
     }
 
-    /// Returns whether the host may run a project, or another namespace of network policy.
+    /// Returns whether the host may run containers of `project`, which can also be a policy
+    /// namespace.
     #[must_use]
     pub fn may_run(&self, project: &str) -> bool {
         !self.has_scope() || self.grants.projects.contains(project)
     }
 
-    /// Returns whether the host may use a named network. A project has the networks `PROJECT` and
-    /// `PROJECT_NAME`, as Compose calls them. `NAME` has no underscore: `shop_eu_db` may belong to
-    /// another project than `shop`.
+    /// Returns whether the host may use the named network. Following Compose, a project owns the
+    /// networks `PROJECT` and `PROJECT_NAME`. `NAME` must not contain an underscore, because
+    /// `shop_eu_db` could belong to the project `shop_eu` rather than `shop`.
     #[must_use]
     pub fn may_use_network(&self, name: &str) -> bool {
         let project = name.rsplit_once('_').map(|(project, _)| project);
@@ -108,7 +111,7 @@ impl RosterHost {
             || self.grants.networks.contains(name)
     }
 
-    /// Returns whether the host is trusted with a name that could also be one of the Internet.
+    /// Returns whether the host may register a DNS name that could override a name on the Internet.
     /// `name` is in lower case, and has no final dot.
     #[must_use]
     pub fn may_shadow(&self, name: &str) -> bool {
@@ -177,6 +180,7 @@ mod tests {
     #[test]
     fn changes_that_admins_make_apart_both_count() {
         let [recovery, admin, member] = [1, 2, 3].map(|seed| SecretKey::from(Hex([seed; 32])));
+
         let host = |number| Applicant {
             name: PeerName::from_u64(number).unwrap(),
             nickname: format!("host{number}"),
@@ -185,11 +189,13 @@ mod tests {
             let line = admin.sign(SignaturePurpose::Roster, &statement);
             roster.with([line.as_str()].into_iter()).unwrap()
         };
+
         let created = Roster::create(&recovery, (admin.public(), host(1))).unwrap();
         let before = add(
             &created,
             RosterStatement::admit_member(member.public(), host(2)),
         );
+
         let limited = Grants {
             projects: ["shop".to_owned()].into(),
             ..Grants::default()
@@ -198,8 +204,10 @@ mod tests {
             domains: ["example.com".to_owned()].into(),
             ..Grants::default()
         };
+
         let [limit, grant] = [&limited, &granted].map(|new| before.grant(member.public(), new));
         let after = add(&add(&before, limit), grant);
+
         let both = Grants {
             projects: limited.projects,
             ..granted

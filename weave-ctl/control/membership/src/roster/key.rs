@@ -1,4 +1,7 @@
 //! Ed25519 keys (RFC 8032), and JSON objects that are signed with them (wire.md 13.1).
+//!
+//! `SecretKey::sign` turns a value into a *line*: one line of JSON that includes the signer's
+//! public key and the signature. `SignaturePurpose::signer` verifies such a line.
 
 use std::fmt;
 use std::str::FromStr;
@@ -88,7 +91,7 @@ impl Digest {
     }
 }
 
-/// A text is not the expected number of hexadecimal digits.
+/// Error for a string that is not the expected number of hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected {0} hexadecimal digits")]
 pub struct NotHex(usize);
@@ -108,7 +111,7 @@ impl<const N: usize> Hex<N> {
 }
 
 impl<const N: usize> fmt::Display for Hex<N> {
-    /// A precision shortens the text.
+    /// Honours the format precision, so `{:.8}` prints only the first eight digits.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&HEXLOWER.encode(&self.0))
     }
@@ -144,7 +147,8 @@ impl<'de, const N: usize> Deserialize<'de> for Hex<N> {
     }
 }
 
-/// Purpose of a signature. It is signed too, so that no signature is valid for another purpose.
+/// Purpose of a signature. It is part of the signed message, so that a signature cannot be reused
+/// for another purpose.
 #[derive(Debug, Clone, Copy)]
 pub enum SignaturePurpose {
     /// Record of the roster.
@@ -210,7 +214,7 @@ impl PublicKey {
     }
 }
 
-/// Beginnings of the last two members of a signed JSON object.
+/// Text that starts each of the last two fields of a signed JSON object.
 const SIGNER: &str = ",\"by\":\"";
 const SIGNATURE: &str = ",\"signature\":\"";
 
@@ -227,7 +231,7 @@ fn key_pair(seed: &[u8; 32]) -> Ed25519KeyPair {
         .unwrap_or_else(|_| unreachable!("any 32 bytes are a seed"))
 }
 
-/// Takes 32 random bytes.
+/// Derives a key from a seed of 32 random bytes.
 impl From<Hex<32>> for SecretKey {
     fn from(Hex(seed): Hex<32>) -> Self {
         let mut public = [0; 32];
@@ -259,7 +263,7 @@ impl SecretKey {
         self.public
     }
 
-    /// Encodes a value as one line of JSON, with the further members `by` and `signature`. The
+    /// Encodes a value as one line of JSON, with the additional fields `by` and `signature`. The
     /// value must be a structure with at least one field.
     ///
     /// # Panics

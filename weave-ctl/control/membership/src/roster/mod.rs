@@ -2,7 +2,7 @@
 //! is a member because of them (wire.md 13). The result depends on the set of records alone, not on
 //! their order or on any clock.
 //!
-//! A `RosterStatement` is the content of one record. `Roster` holds the records and the resulting
+//! A `RosterStatement` is the content of one record. `Roster` stores the records and the resulting
 //! `RosterHost` of each key, and `Credentials` adds this host's own key and invitations.
 
 mod ephemeral;
@@ -29,15 +29,15 @@ pub use refusal::AdmissionRefusal;
 use weave_mesh::peers::MAX_NICKNAME;
 use weave_mesh::record_set::Keys;
 
-/// Room for records, in bytes: about 20,000 admissions. Only the recovery key can add more. Records
-/// that have no effect are dropped when a quarter is used.
+/// Size limit of the roster, in bytes: about 20,000 admissions. Only records signed by the recovery
+/// key may exceed it. Once a quarter of it is used, records that have no effect are dropped.
 const ROOM: usize = 8 << 20;
-/// Size of the roster from which admins confirm no records, and of one admin's records from which
-/// these count as a flood.
+/// Size threshold, in bytes. Once the roster is this large, admins stop confirming each other's
+/// records. A single admin whose records exceed it is treated as flooding the roster.
 const PLENTY: usize = ROOM / 8;
 /// Maximum size of the revocations that a handshake presents, in bytes.
 const MAX_ROOT_REVOCATIONS: usize = 32 << 10;
-/// Maximum number of admissions from the recovery key to a host.
+/// Maximum length of the chain of admissions that leads from the recovery key to a host.
 pub const MAX_CHAIN: usize = 64;
 
 /// Name and nickname with which a host asks to be admitted.
@@ -51,7 +51,7 @@ pub struct Applicant {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "kind")]
 pub enum RosterStatement {
-    /// Its signer is the recovery key of a new cluster.
+    /// Creates a cluster. The signer of this record is the cluster's recovery key.
     #[serde(rename = "found")]
     Create,
     /// Makes a key a member, and binds a peer name to it.
@@ -76,16 +76,16 @@ pub enum RosterStatement {
     /// Removes the signer's admissions of ephemeral hosts with numbers below `below`, unless they
     /// are in `except`.
     Expire { below: u64, except: BTreeSet<u64> },
-    /// Confirms records of other admins. Each revocation by the signer keeps them, so an admin that
-    /// is taken over cannot undo what it has accepted before.
+    /// Confirms records of other admins. These records stay valid if the signer later revokes their
+    /// author, so a compromised admin cannot undo records that it accepted earlier.
     Seen { lines: BTreeSet<Digest> },
-    /// Excludes a key. Of the lines that it has signed, only those in `keeps` still count.
+    /// Revokes a key. Of the records signed with that key, only those listed in `keeps` stay valid.
     Revoke {
         key: PublicKey,
         keeps: BTreeSet<Digest>,
     },
-    /// Disables the password. `keeps` are the records of network policy that count without an
-    /// authorised signature.
+    /// Disables the password, so that hosts authenticate by key only. `keeps` lists the existing
+    /// network policy records, which stay valid although no admin has signed them.
     Lock { keeps: BTreeSet<Digest> },
 }
 
@@ -98,7 +98,8 @@ impl RosterStatement {
         }
     }
 
-    /// Returns whether a signed line says nothing besides this statement.
+    /// Returns whether the signed JSON `line` contains exactly this statement, with no unknown
+    /// fields.
     fn is_all_of(&self, line: &str) -> bool {
         let mut fields: serde_json::Map<_, _> = serde_json::from_str(line).unwrap_or_default();
         fields.remove("by");
@@ -147,8 +148,8 @@ impl SignedStatement {
         let by = SignaturePurpose::Roster.signer(line)?;
         let statement: RosterStatement = serde_json::from_str(line).ok()?;
 
-        // A field of a later version may be a limit, without which the record would allow more than
-        // its signer meant.
+        // Reject a record that grants rights if it has unknown fields. A newer version may have
+        // added them as restrictions, and ignoring them would allow more than the signer intended.
         if statement.gives_rights() && !statement.is_all_of(line) {
             return None;
         }
@@ -204,7 +205,7 @@ fn gossip_key(line: &str) -> u64 {
 /// Role of a host that was admitted at some time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HostRole {
-    /// Its admission does not count, because the admin who signed it was revoked.
+    /// The host's admission is invalid, because the admin who signed it was revoked.
     Void,
     Member,
     /// Member that may invite, revoke and change policies.
@@ -258,7 +259,8 @@ impl Revocations {
         all
     }
 
-    /// Returns whether a line counts in spite of all revocations of its signer.
+    /// Returns whether the record with the digest `line` stays valid despite all revocations of
+    /// `signer`.
     fn spare(&self, signer: PublicKey, line: Digest) -> bool {
         let mut revocations = self.of.get(&signer).into_iter().flatten();
         revocations
@@ -266,7 +268,7 @@ impl Revocations {
     }
 }
 
-/// Records of a cluster, and what follows from them.
+/// The signed records of a cluster, and the membership derived from them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Vec<String>", into = "Vec<String>")]
 pub struct Roster {
@@ -275,15 +277,16 @@ pub struct Roster {
     /// Records whose signer is or has been an admin, by their key in the gossip channel.
     records: BTreeMap<u64, Arc<SignedStatement>>,
     revocations: Revocations,
-    /// Keys that are out only because admins have revoked each other.
+    /// Keys that are excluded only because admins have revoked each other.
     contested: BTreeSet<PublicKey>,
-    /// Records that count, each after the admission of its signer.
+    /// Valid records, each placed after the admission of its signer.
     valid: Vec<Arc<SignedStatement>>,
-    /// Hosts whose admission as an admin counts, also revoked ones.
+    /// Keys with a valid admission as an admin, including admins that were revoked later.
     admins: BTreeSet<PublicKey>,
     hosts: BTreeMap<PublicKey, RosterHost>,
     is_locked: bool,
-    /// Records of network policy that count although no admin has signed them.
+    /// Network policy records from before the password was disabled. They need no admin's
+    /// signature.
     kept_at_lock: BTreeSet<Digest>,
 }
 
@@ -307,8 +310,8 @@ impl TryFrom<Vec<String>> for Roster {
 }
 
 impl Roster {
-    /// Creates the roster of a locked cluster, with one admin. Returns `None` if the admin's
-    /// nickname is invalid.
+    /// Creates the roster of a cluster that accepts no password, with one admin. Returns `None` if
+    /// the admin's nickname is invalid.
     #[must_use]
     pub fn create(recovery: &SecretKey, admin: (PublicKey, Applicant)) -> Option<Self> {
         let keeps = BTreeSet::new();
@@ -354,8 +357,9 @@ impl Roster {
         Some(Self::evaluate(root, &records))
     }
 
-    /// Returns the roster with further records; `None` if none of them is new, signed by an admin
-    /// or a former one, and has room.
+    /// Returns a copy of the roster with `lines` added; `None` if none of them was added. A record
+    /// is added only if it is new, is signed by a current or former admin, and fits within the size
+    /// limit.
     pub fn with<'a>(&self, lines: impl Iterator<Item = &'a str>) -> Option<Self> {
         let new: Vec<_> = lines
             .filter(|line| !self.records.contains_key(&gossip_key(line)))
@@ -379,7 +383,7 @@ impl Roster {
                 .into_iter()
                 .cloned()
                 .collect();
-            // Measure only the records that count, so that a revocation which voids a flood of
+            // Measure only the valid records, so that a revocation which voids a flood of
             // records still fits.
             if size(&effective) > ROOM {
                 all.retain(|record| {
@@ -397,9 +401,10 @@ impl Roster {
         })
     }
 
-    /// Returns the roster with the admissions that another host presents, if they make its key a
-    /// member; `None` if it is one without them. Other records are ignored: the host is not trusted
-    /// yet.
+    /// Checks that `key` belongs to a member, using the `chain` of admissions that its host
+    /// presents. Returns the extended roster if the chain was needed, or `None` if the host was
+    /// already a member. Other kinds of record in the chain are ignored, because the host is not
+    /// trusted yet.
     ///
     /// # Errors
     /// Fails if the key is not that of a member.
@@ -463,9 +468,10 @@ impl Roster {
         lines
     }
 
-    /// Returns the revocation of a key. It keeps what counts of the key's records, and the lines in
-    /// `keeps`. Of a flood of records it keeps only one of each kind for each host that another
-    /// admin has admitted, or of which `is_met` says that it exists.
+    /// Returns the statement that revokes `key`. The valid records signed with that key stay in
+    /// force, as do those in `keeps`. If the key has flooded the roster, only one admission and one
+    /// revocation are kept per host, and only for hosts that another admin has admitted or for
+    /// which `is_met` returns true.
     #[must_use]
     pub fn revocation(
         &self,
@@ -570,28 +576,29 @@ impl Roster {
             .collect()
     }
 
-    /// Returns whether a key is out only because admins have revoked each other, so that its
-    /// revoker may be the attacker.
+    /// Returns whether `key` is excluded only because admins have revoked each other. In that case
+    /// either side could be the attacker.
     #[must_use]
     pub fn is_contested(&self, key: PublicKey) -> bool {
         self.contested.contains(&key)
     }
 
-    /// Returns the members of which a revocation is void, because its signer was revoked.
+    /// Returns the hosts that are still members only because the admin who revoked them was itself
+    /// revoked.
     pub fn spared(&self) -> impl Iterator<Item = &RosterHost> {
         let all = Revocations::among(self.records.values()).of.into_keys();
         all.filter_map(|key| self.member(key))
     }
 
-    /// Returns whether a line was signed by an admin: by a present one, or by a revoked one before
-    /// its revocation.
+    /// Returns whether a record was signed by a current admin, or by a revoked admin before its
+    /// revocation.
     #[must_use]
     pub fn is_by_admin(&self, signer: PublicKey, line: Digest) -> bool {
         self.admins.contains(&signer) && self.revocations.spare(signer, line)
     }
 
-    /// Returns whether a line was signed by a member or an admin: by a present one, or by a revoked
-    /// one before its revocation.
+    /// Returns whether a record was signed by a current member or admin, or by a revoked one before
+    /// its revocation.
     #[must_use]
     pub fn is_by_member(&self, signer: PublicKey, line: Digest) -> bool {
         let is_admitted = self
@@ -647,7 +654,7 @@ impl Roster {
         members.map(|host| host.name).collect()
     }
 
-    /// Returns the peer names of former members that no member has now.
+    /// Returns the peer names of former members, except for names that a current member uses.
     #[must_use]
     pub fn evicted(&self) -> BTreeSet<PeerName> {
         &self.hosts.values().map(|host| host.name).collect() - &self.names()
@@ -659,14 +666,15 @@ impl Roster {
         self.records.keys().copied().collect()
     }
 
-    /// Returns the record with a key of the gossip channel.
+    /// Returns the signed record that has the given key in the gossip channel.
     #[must_use]
     pub fn line(&self, key: u64) -> Option<&str> {
         self.records.get(&key).map(|record| record.line.as_str())
     }
 }
 
-/// All that a host knows and saves of its cluster with host keys.
+/// A host's persistent membership state: its own key, the roster, and the invitations it has
+/// issued.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credentials {
     /// Key of this host.
@@ -674,7 +682,8 @@ pub struct Credentials {
     pub roster: Roster,
     /// Tokens that this host has issued.
     pub invitations: Vec<token::Invitation>,
-    /// Whether the roster comes from a backup, and may lack revocations (control.md 8.8).
+    /// Whether the roster comes from a backup, and may therefore be missing revocations (control.md
+    /// 8.8).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_restored: bool,
 }
@@ -697,8 +706,8 @@ impl Credentials {
         self.roster.hosts.get(&self.key.public())
     }
 
-    /// Returns whether only keys count, and no password. A host that was left out keeps its
-    /// password.
+    /// Returns whether this host authenticates peers by key only, with the password disabled. A
+    /// host that is not in the roster keeps using its password.
     #[must_use]
     pub fn is_locked(&self) -> bool {
         self.roster.is_locked && self.own().is_some()

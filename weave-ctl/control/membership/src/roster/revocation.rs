@@ -8,7 +8,8 @@ use super::{Digest, PublicKey, Roster, RosterStatement, SignedStatement};
 /// Beginning of a [`RevocationProof`] as text.
 const PREFIX: &str = "WEAVE-REVOCATION-";
 
-/// Revocation, after the admissions that lead from the recovery key to its signer. It is no secret.
+/// A revocation together with the admissions that lead from the recovery key to its signer. It
+/// contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RevocationProof {
     /// Signed lines, as they are in the roster.
@@ -19,7 +20,7 @@ pub struct RevocationProof {
     pub digest: Digest,
 }
 
-/// A text is not a [`RevocationProof`].
+/// Error for a string that is not a [`RevocationProof`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this is not a complete revocation: copy all of it from 'weave revoke', starting at {PREFIX}"
@@ -27,14 +28,14 @@ pub struct RevocationProof {
 pub struct DamagedProof;
 
 impl RevocationProof {
-    /// Returns the proof as one word.
+    /// Encodes the proof as a single word without spaces.
     #[must_use]
     pub fn encode(&self) -> String {
         PREFIX.to_owned() + &BASE64URL_NOPAD.encode(self.lines.join("\n").as_bytes())
     }
 
-    /// Reads the result of [`Self::encode`]. Only a roster can tell whether the signer has the
-    /// right to revoke.
+    /// Parses the result of [`Self::encode`]. This does not check that the signer may revoke hosts,
+    /// which requires a roster.
     ///
     /// # Errors
     /// If the text is damaged, or does not end in a signed revocation.

@@ -1,5 +1,5 @@
-//! Settings that all hosts of a cluster share. They are all that a token can set on a joining host
-//! (wire.md 13.4).
+//! Settings that all hosts of a cluster share. A join token can set these, and no others, on the
+//! joining host (wire.md 13.4).
 
 use std::fmt;
 

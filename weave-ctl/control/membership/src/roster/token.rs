@@ -1,4 +1,4 @@
-//! Tokens with which hosts join, and what their issuer keeps of them (wire.md 13.4).
+//! Join tokens, and the `Invitation` that the issuing admin stores for each token (wire.md 13.4).
 
 use std::str::FromStr;
 
@@ -15,8 +15,8 @@ pub const TOKEN_PREFIX: &str = "WEAVE1-";
 pub const RECOVERY_PREFIX: &str = "WEAVE-RECOVERY-";
 /// Maximum number of addresses in a token.
 pub const MAX_ADDRESSES: usize = 8;
-/// Maximum number of invitations of a host. Those that have ended are kept while there is room, for
-/// clear errors.
+/// Maximum number of invitations that a host stores. Expired and used ones are kept while there is
+/// room, so that a joining host can be told why its token is refused.
 const MAX_INVITATIONS: usize = 256;
 
 /// Everything that a host needs to join. It is never printed, except by [`Self::encode`].
@@ -24,16 +24,18 @@ const MAX_INVITATIONS: usize = 256;
 pub struct JoinToken {
     /// Fingerprint of the cluster's recovery key.
     pub cluster: Fingerprint,
-    /// Fingerprint of the issuer's key. The [proof](Self::proof) is told to nobody else.
+    /// Fingerprint of the issuer's key. The joining host reveals the [proof](Self::proof) only to
+    /// this key.
     pub issuer: Fingerprint,
     pub secret: Hex<16>,
     /// Addresses or names of the issuer, each as `HOST` or `HOST:PORT`.
     pub addresses: Vec<String>,
-    /// Shared settings that the issuer was given; the others have their defaults.
+    /// Cluster settings that were set explicitly on the issuer. All other settings have their
+    /// defaults.
     pub settings: Vec<ClusterSetting>,
 }
 
-/// A text is not a token.
+/// Error for a string that is not a valid token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this is not a complete token: copy the whole token from 'weave invite', starting at {TOKEN_PREFIX}"
@@ -41,8 +43,8 @@ pub struct JoinToken {
 pub struct DamagedToken;
 
 impl JoinToken {
-    /// Returns what a joining host tells the issuer. It covers the settings, so the issuer refuses
-    /// a token in which they were changed.
+    /// Returns the value with which a joining host proves to the issuer that it has the token. The
+    /// hash includes the settings, so the issuer refuses a token whose settings were tampered with.
     #[must_use]
     pub fn proof(&self) -> Hex<16> {
         Hex::hash_of(&[&self.secret.0, self.settings_text().as_bytes()].concat())
@@ -123,20 +125,20 @@ impl FromStr for JoinToken {
     }
 }
 
-/// Token as its issuer keeps it: without the secret.
+/// The issuer's record of a token. It does not contain the secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
     /// See [`JoinToken::id`].
     pub id: Fingerprint,
-    /// Number of hosts that may join. The roster tells how many have, also to an issuer that was
-    /// restored from a backup.
+    /// Number of hosts that may join. Past uses are counted in the roster rather than here, so the
+    /// limit also works after the issuer is restored from a backup.
     pub uses: u32,
     /// End of the validity, in Unix seconds of the issuer's clock.
     pub expires: i64,
     /// Whether the hosts become admins.
     pub is_admin: bool,
-    /// Absence after which the hosts are removed, in seconds; `None` for permanent hosts. A removed
-    /// host frees its use.
+    /// Number of seconds that the joining hosts can be silent before they are removed; `None` for
+    /// permanent hosts. When a host is removed, another can join in its place.
     #[serde(default)]
     pub absence: Option<u32>,
     /// Scope and grants with which the hosts are admitted.
@@ -145,8 +147,9 @@ pub struct Invitation {
 }
 
 impl Invitation {
-    /// Returns whether a new host may have the addresses that its peer name still owns. It chooses
-    /// that name, so they must be no more than it could ask for.
+    /// Returns whether a joining host may inherit the addresses of an earlier host with the same
+    /// peer name. The joining host chooses its own name, so this must not give it addresses that
+    /// its own permissions would not allow.
     #[must_use]
     pub fn may_inherit(&self, roster: &Roster, name: PeerName) -> bool {
         let earlier: Vec<_> = roster
@@ -155,7 +158,8 @@ impl Invitation {
             .filter(|(_, host)| host.name == name)
             .collect();
         if earlier.is_empty() {
-            // The name is that of a host which was left out at the lock, or has expired.
+            // The earlier host has expired, or was never enrolled, so its permissions are unknown.
+            // Allow only a host that is not limited to certain projects.
             return self.grants.projects.is_empty();
         }
 
@@ -164,8 +168,8 @@ impl Invitation {
             || earlier.all(|(key, host)| !roster.admins.contains(key) && host.grants == self.grants)
     }
 
-    /// Returns the number of hosts that may join now. It can be 0 for ephemeral hosts, which free
-    /// their uses. `now` is in Unix seconds.
+    /// Returns the number of hosts that may still join. For ephemeral hosts this can be 0 without
+    /// an error, because a use becomes free when a host is removed. `now` is in Unix seconds.
     ///
     /// # Errors
     /// Fails if the token is used up, has expired, or has admitted a host that was revoked since.
@@ -177,7 +181,7 @@ impl Invitation {
         match (self.uses as usize).saturating_sub(roles.len()) {
             0 if self.absence.is_none() => Err(AdmissionRefusal::UsedToken),
             _ if self.expires <= now => Err(AdmissionRefusal::ExpiredToken),
-            // The revoked host may still have the token.
+            // A revoked host may still have the token, and must not be able to rejoin with it.
             _ if roles.contains(&HostRole::Revoked) => Err(AdmissionRefusal::BurntToken),
             left => Ok(left),
         }

@@ -14,8 +14,8 @@ use crate::sanitize::printable;
 pub const MAX_DEPTH: usize = 16;
 /// Maximum number of values at all levels of one top-level value, which limits its memory.
 pub const MAX_VALUES: usize = 1 << 20;
-/// Maximum number of descriptors in a stream, and of fields in a struct (IP allocation has 10 and
-/// 5).
+/// Maximum number of type descriptors in a stream, and of fields in a struct. For comparison, IP
+/// allocation messages have 10 descriptors and 5 fields.
 const MAX_TYPES: usize = 128;
 /// First id of user-defined types (wire.md 3.3); lower ones are predefined by Go.
 const FIRST_USER_ID: i64 = 64;

@@ -1,5 +1,7 @@
-//! Encoder for gob streams: one stream, each type descriptor once, ids from 65 upward (wire.md 3.2,
-//! 3.3).
+//! Encoder for Go's gob format (wire.md 3.2, 3.3).
+//!
+//! An `Encoder` writes one stream. It describes each type once, before its first value, and numbers
+//! the types from 65 upward. `StructEncoder` and the `put_*` functions write the values.
 
 use super::GobType;
 
@@ -73,7 +75,7 @@ impl Encoder {
             return FIRST_ID + position as i64;
         }
 
-        let wire = match ty {
+        let (kind, parts) = match ty {
             GobType::Slice(element) => (2, vec![("", self.id_of(element))]),
             GobType::Map(key, element) => {
                 (4, vec![("", self.id_of(key)), ("", self.id_of(element))])
@@ -90,7 +92,7 @@ impl Encoder {
 
         let id = FIRST_ID + self.types.len() as i64;
         self.types.push(*ty);
-        put_bytes(&mut self.out, &descriptor(ty, id, wire));
+        put_bytes(&mut self.out, &descriptor(ty, id, kind, parts));
         id
     }
 }
@@ -180,9 +182,9 @@ impl<'o> StructEncoder<'o> {
     }
 }
 
-/// Encodes a type descriptor. The tuple contains the field number in `wireType` and the parts of
-/// the type.
-fn descriptor(ty: &GobType, id: i64, (kind, parts): (u8, Vec<(&str, i64)>)) -> Vec<u8> {
+/// Encodes a type descriptor. `kind` is the field number in gob's `wireType` struct. `parts` are
+/// the names and type IDs of the type's fields or elements.
+fn descriptor(ty: &GobType, id: i64, kind: u8, parts: Vec<(&str, i64)>) -> Vec<u8> {
     let mut out = Vec::new();
     put_int(&mut out, -id);
 
@@ -195,9 +197,11 @@ fn descriptor(ty: &GobType, id: i64, (kind, parts): (u8, Vec<(&str, i64)>)) -> V
         ""
     };
 
-    let fields = StructEncoder::new(&mut out).field(true, |out| put_name_and_id(out, (name, id)));
+    let fields = StructEncoder::new(&mut out).field(true, |out| put_name_and_id(out, name, id));
     match ty {
-        GobType::Struct(..) => fields.slice(parts.into_iter(), put_name_and_id),
+        GobType::Struct(..) => fields.slice(parts.into_iter(), |out, (name, id)| {
+            put_name_and_id(out, name, id)
+        }),
         _ => parts.iter().fold(fields, |fields, (_, id)| fields.int(*id)),
     }
     .end();
@@ -207,7 +211,7 @@ fn descriptor(ty: &GobType, id: i64, (kind, parts): (u8, Vec<(&str, i64)>)) -> V
 }
 
 /// Appends the struct that describes a type or one of its fields.
-fn put_name_and_id(out: &mut Vec<u8>, (name, id): (&str, i64)) {
+fn put_name_and_id(out: &mut Vec<u8>, name: &str, id: i64) {
     StructEncoder::new(out).bytes(name.as_bytes()).int(id).end();
 }
 

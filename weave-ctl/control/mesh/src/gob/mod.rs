@@ -38,7 +38,7 @@ pub enum GobError {
     /// A descriptor is invalid, or describes a kind outside of the subset.
     #[error("gob: unsupported type descriptor")]
     Descriptor,
-    /// A struct value refers to a field that its descriptor lacks.
+    /// A struct value refers to a field that its descriptor does not define.
     #[error("gob: no such field number")]
     Field,
     /// A value is nested deeper than [`MAX_DEPTH`].
@@ -58,9 +58,10 @@ pub enum GobError {
 /// Type of a value to encode, intended for use as a `static`:
 ///
 /// ```
-/// use weave_mesh::gob::Type;
-/// static RANGE: Type = Type::Struct("Range", &[("Start", Type::Uint), ("End", Type::Uint)]);
-/// static RANGES: Type = Type::Slice(&RANGE);
+/// use weave_mesh::gob::GobType;
+/// static RANGE: GobType =
+///     GobType::Struct("Range", &[("Start", GobType::Uint), ("End", GobType::Uint)]);
+/// static RANGES: GobType = GobType::Slice(&RANGE);
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GobType {
@@ -94,7 +95,7 @@ pub enum GobValue<'a> {
     /// U+FFFD.
     String(Cow<'a, str>),
     Slice(Vec<GobValue<'a>>),
-    /// Map entries in the order of the stream. If keys repeat, the last one counts in Go.
+    /// Map entries in the order of the stream. If keys repeat, Go uses the last value.
     Map(Vec<(GobValue<'a>, GobValue<'a>)>),
     /// Fields by name, in any order. Fields that are left out are not encoded, which represents a
     /// nil map or an absent optional struct; an empty `Map` is encoded as an empty map. Zero
@@ -252,7 +253,7 @@ impl<'a> GobValue<'a> {
     }
 
     /// Returns a map of strings; `what` names the value in the error. If keys repeat, the last one
-    /// counts.
+    /// wins.
     pub(crate) fn as_strings(&self, what: &'static str) -> Result<BTreeMap<&str, &str>, GobError> {
         let pairs = self.as_map(what)?.iter();
         pairs

@@ -54,7 +54,27 @@ pub(crate) struct PendingRequests {
     pub(crate) check: Option<Now>,
 }
 
-/// Rules for the records of a channel.
+impl PendingRequests {
+    /// Tracks a request for the record `entry`, replacing any earlier request for it.
+    fn track(&mut self, now: Now, entry: (Arc<str>, u64), mut request: RecordRequest) {
+        // Keep the deadline of an earlier request. Otherwise a neighbour that announces ever higher
+        // versions, but sends none, could forever postpone the request to another neighbour.
+        let earlier = self.table.remove(&entry);
+        if let Some(earlier) = earlier.filter(|earlier| earlier.until > now) {
+            let mut others = earlier.other.into_iter().chain([earlier.asked]);
+            request.other = others.find(|other| *other != request.asked);
+            request.until = earlier.until;
+        }
+
+        // If the table is full, the request is still sent, just untracked, so that a neighbour
+        // cannot block requests by filling the table. At worst the record arrives twice.
+        if self.table.len() < MAX_REQUESTS {
+            self.table.insert(entry, request);
+        }
+    }
+}
+
+/// Reconciliation settings of a channel, copied from its `Reconcile` implementation.
 #[derive(Clone, Copy)]
 struct ChannelRules {
     scope: u32,
@@ -63,7 +83,8 @@ struct ChannelRules {
     max_version: u64,
 }
 
-/// Rules of the topology, and of a request for the full state of a channel that has none.
+/// Rules for the topology channel. Also used to request the full state of a channel that cannot
+/// reconcile.
 const PLAIN: ChannelRules = ChannelRules {
     scope: 0,
     atomic: false,
@@ -328,29 +349,7 @@ impl Mesh {
         }
 
         let Some(rules) = rules(call.channels, &channel).filter(|m| m.scope == packet.scope) else {
-            // Single records are of no use here, so the full state is requested. An unknown channel
-            // needs it as well: full states can be relayed without decoding.
-            let ours = packet.channel == TOPOLOGY || call.channels.get(&channel).is_some();
-            let full = ours || self.relayed_channel_name(call.now, &channel).is_some();
-            let is_state = matches!(
-                packet.body,
-                ReconcileBody::Digest { .. }
-                    | ReconcileBody::List(_)
-                    | ReconcileBody::Announce { .. }
-            );
-            if full && is_state {
-                if let ReconcileBody::Announce {
-                    origin: Some(origin),
-                    ..
-                } = packet.body
-                    && self.requests.full_states.len() < MAX_KEYS
-                {
-                    self.requests
-                        .full_states
-                        .insert(Arc::clone(&channel), origin);
-                }
-                self.queue_reconcile(conn, &channel, |pending| pending.full = true);
-            }
+            self.request_full_state(call, conn, &channel, &packet.body);
             return;
         };
 
@@ -368,16 +367,7 @@ impl Mesh {
                 self.on_digest(call, exchange, &hashes);
             }
             ReconcileBody::List(list) => self.on_list(call, exchange, list),
-            ReconcileBody::Request(wanted) => {
-                let records = wanted
-                    .into_iter()
-                    .filter(|(key, has)| {
-                        let ours = self.record_version(call.channels, &channel, *key);
-                        ours.is_some_and(|ours| ours.is_newer_than(Some(*has), rules.max_version))
-                    })
-                    .collect();
-                self.queue_reconcile(conn, &channel, |pending| pending.records = records);
-            }
+            ReconcileBody::Request(wanted) => self.on_record_request(call, exchange, wanted),
             ReconcileBody::Announce { origin, versions } => {
                 let origin = origin.filter(|o| *o != self.config.name);
                 if *channel == *TOPOLOGY {
@@ -388,6 +378,59 @@ impl Mesh {
             ReconcileBody::Records(payload) => self.on_records(call, exchange, &payload),
             ReconcileBody::Full => {}
         }
+    }
+
+    /// Handles a message for a channel whose individual records this peer cannot use, by requesting
+    /// the neighbour's full state instead. This also applies to an unknown channel, because a full
+    /// state can be relayed without decoding it.
+    fn request_full_state(
+        &mut self,
+        call: &mut MeshCall<'_>,
+        conn: ConnId,
+        channel: &Arc<str>,
+        body: &ReconcileBody,
+    ) {
+        let is_local = **channel == *TOPOLOGY || call.channels.get(channel).is_some();
+        let is_wanted = is_local || self.relayed_channel_name(call.now, channel).is_some();
+        let is_state = matches!(
+            body,
+            ReconcileBody::Digest { .. } | ReconcileBody::List(_) | ReconcileBody::Announce { .. }
+        );
+        if !is_wanted || !is_state {
+            return;
+        }
+
+        if let ReconcileBody::Announce {
+            origin: Some(origin),
+            ..
+        } = body
+            && self.requests.full_states.len() < MAX_KEYS
+        {
+            self.requests
+                .full_states
+                .insert(Arc::clone(channel), *origin);
+        }
+        self.queue_reconcile(conn, channel, |pending| pending.full = true);
+    }
+
+    /// Queues the `wanted` records for which this peer has a newer version than the neighbour.
+    fn on_record_request(
+        &mut self,
+        call: &mut MeshCall<'_>,
+        exchange: ReconcileExchange<'_>,
+        wanted: Versions,
+    ) {
+        let ReconcileExchange { conn, channel, .. } = exchange;
+        let max_version = exchange.rules.max_version;
+
+        let records = wanted
+            .into_iter()
+            .filter(|(key, has)| {
+                let ours = self.record_version(call.channels, channel, *key);
+                ours.is_some_and(|ours| ours.is_newer_than(Some(*has), max_version))
+            })
+            .collect();
+        self.queue_reconcile(conn, channel, |pending| pending.records = records);
     }
 
     fn on_digest(
@@ -430,7 +473,8 @@ impl Mesh {
         });
     }
 
-    /// Sends the records that the neighbour lacks, and requests those that this peer lacks.
+    /// Compares a neighbour's list of versions with the local ones. Sends the records that the
+    /// neighbour is missing, and requests those that this peer is missing.
     fn on_list(
         &mut self,
         call: &mut MeshCall<'_>,
@@ -444,7 +488,8 @@ impl Mesh {
         let mut mask = list.mask;
 
         if rules.atomic {
-            // All missing records must go in one message, also those changed since the digest.
+            // An atomic channel must send all missing records in one message, so also include the
+            // buckets that have changed since the digest.
             let Some(hashes) = &list.hashes else { return };
             mask |= differing_buckets(hashes, &digest(&ours, buckets));
         }
@@ -471,26 +516,7 @@ impl Mesh {
         }
 
         if !records.is_empty() {
-            let body = ReconcileBody::Records(self.records(
-                call.channels,
-                channel,
-                &mut records,
-                usize::MAX,
-            ));
-            let packet = ReconcilePacket {
-                channel: channel.to_string(),
-                scope: rules.scope,
-                body,
-            };
-            let bytes = packet.encode();
-            if self.connections.has_room_to_relay(conn, bytes.len()) {
-                self.statistics
-                    .traffic
-                    .reconcile(channel, &packet.body, bytes.len());
-                self.send(conn, MeshMessage::Reconcile(bytes).encode());
-            } else {
-                self.statistics.counters.relays_dropped += 1;
-            }
+            self.send_atomic_records(call, exchange, records);
         }
 
         if !list.reply && (has_newer || mask != list.mask) {
@@ -505,8 +531,35 @@ impl Mesh {
         }
     }
 
-    /// Requests those of the listed records that are newer, unless a request to another neighbour
-    /// is pending.
+    /// Sends `records` immediately and in a single message, as an atomic channel requires. Drops
+    /// the message if the send queue is too full.
+    fn send_atomic_records(
+        &mut self,
+        call: &mut MeshCall<'_>,
+        exchange: ReconcileExchange<'_>,
+        mut records: Versions,
+    ) {
+        let ReconcileExchange { conn, channel, .. } = exchange;
+        let payload = self.records(call.channels, channel, &mut records, usize::MAX);
+        let packet = ReconcilePacket {
+            channel: channel.to_string(),
+            scope: exchange.rules.scope,
+            body: ReconcileBody::Records(payload),
+        };
+
+        let bytes = packet.encode();
+        if self.connections.has_room_to_relay(conn, bytes.len()) {
+            self.statistics
+                .traffic
+                .reconcile(channel, &packet.body, bytes.len());
+            self.send(conn, MeshMessage::Reconcile(bytes).encode());
+        } else {
+            self.statistics.counters.relays_dropped += 1;
+        }
+    }
+
+    /// Requests each record in `versions` that is newer than the local one, unless it has already
+    /// been requested from another neighbour.
     fn request_newer(
         &mut self,
         call: &mut MeshCall<'_>,
@@ -540,32 +593,14 @@ impl Mesh {
                 continue;
             }
 
-            // Keep the deadline of an earlier request. Otherwise a neighbour that announces ever
-            // higher versions, but sends none, could postpone the request to another neighbour for
-            // ever.
-            let earlier = self
-                .requests
-                .table
-                .remove(&entry)
-                .filter(|earlier| earlier.until > call.now);
-            let mut others = earlier
-                .iter()
-                .flat_map(|earlier| earlier.other.into_iter().chain([earlier.asked]));
             let request = RecordRequest {
                 version,
-                until: earlier
-                    .as_ref()
-                    .map_or(call.now + REQUEST_TIMEOUT, |earlier| earlier.until),
+                until: call.now + REQUEST_TIMEOUT,
                 asked: conn,
                 origin,
-                other: others.find(|other| *other != conn),
+                other: None,
             };
-
-            // Request the record even if the table is full, so that a neighbour cannot block
-            // requests by filling it. At worst the record arrives twice.
-            if self.requests.table.len() < MAX_REQUESTS {
-                self.requests.table.insert(entry, request);
-            }
+            self.requests.track(call.now, entry, request);
             wanted.insert(key, known.unwrap_or_default());
         }
 

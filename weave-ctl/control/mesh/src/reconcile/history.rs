@@ -14,7 +14,7 @@ pub(crate) const MAX_CHANGES: usize = 128;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RecordHistory {
     uid: u64,
-    /// Oldest version from which the changes are complete.
+    /// Oldest version since which the history contains every change.
     floor: u64,
     /// Version of the latest change of each connection, in order of versions.
     changes: VecDeque<(u64, PeerName)>,
@@ -127,12 +127,14 @@ mod tests {
         for pair in states.windows(2) {
             history.record_change(&pair[0], &pair[1]);
         }
+
         assert_eq!(since(&history, 2), None, "before the beginning");
         assert_eq!(since(&history, 3), Some(vec![2, 3, 5]));
         assert_eq!(since(&history, 5), Some(vec![2, 3, 5]));
         assert_eq!(since(&history, 6), Some(vec![5]));
         assert_eq!(since(&history, 9), Some(vec![]));
         assert_eq!(history.since(8, 9), None, "another incarnation");
+
         let restarted = PeerSummary {
             uid: 8,
             ..record(10, &[])
@@ -153,6 +155,7 @@ mod tests {
             links.push((n + 1, true));
             history.record_change(&before, &record(n, &links));
         }
+
         assert_eq!(since(&history, 71), None);
         assert_eq!(since(&history, 72).unwrap().len(), MAX_CHANGES);
         assert_eq!(since(&history, 199), Some(vec![201]));

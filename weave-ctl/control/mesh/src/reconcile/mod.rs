@@ -4,8 +4,8 @@
 //! The state of a channel is a set of *records*, each with a key and a [`Version`]. Neighbours
 //! regularly send a digest of all versions. If the digests differ, both peers narrow the difference
 //! down to buckets, exchange the versions in these buckets, and send exactly the records that the
-//! other one lacks. A change is announced by its version, and the neighbour requests the record if
-//! it is newer. The crate's documentation has an overview.
+//! other peer is missing. A change is announced by its version, and the neighbour requests the
+//! record if it is newer. The crate's documentation has an overview.
 
 pub(super) mod exchange;
 pub(crate) mod history;
@@ -67,8 +67,8 @@ pub trait Reconcile {
     /// Compatibility number: only peers with equal numbers exchange records; others get the full
     /// state.
     fn scope(&self) -> u32;
-    /// Returns whether all records that a neighbour lacks must arrive in one message, taken from
-    /// one state. Otherwise records are sent separately.
+    /// Returns whether all records that a neighbour is missing must arrive in one message, taken
+    /// from one state. Otherwise records are sent separately.
     fn atomic(&self) -> bool;
     /// Highest version, after which versions start again at 0; one less than a power of two.
     fn max_version(&self) -> u64;
@@ -84,7 +84,8 @@ pub trait Reconcile {
     }
     /// Version of one record.
     fn record_version(&self, key: u64) -> Option<Version>;
-    /// Takes the keys of the records changed since the last call, except by [`Self::apply`].
+    /// Returns the keys of the records changed since the last call. Changes made by [`Self::apply`]
+    /// are left out.
     fn changed(&mut self) -> BTreeSet<u64>;
     /// Encodes the requested records that exist. `wanted` contains the versions known to the
     /// neighbour. Records beyond about `limit` bytes stay in `wanted`, unless the channel is
@@ -131,8 +132,8 @@ pub fn hash(bytes: &[u8]) -> u64 {
     })
 }
 
-/// Like [`hash`], for keys of records whose authors could choose the bytes so that one record takes
-/// the place of another.
+/// Like [`hash`], but cryptographic. Use it for record keys that an attacker could otherwise make
+/// collide, to replace another record.
 #[must_use]
 pub fn strong_hash(bytes: &[u8]) -> u64 {
     let hash: [u8; 32] = Sha256::digest(bytes).into();

@@ -19,7 +19,7 @@ pub(crate) enum DigestSize {
     Long,
 }
 
-/// Buckets whose versions are to be listed.
+/// Buckets whose versions should be listed for the neighbour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BucketListing {
     /// Total number of buckets.
@@ -58,7 +58,8 @@ impl PendingMessages {
         self.list = match (self.list, new.list) {
             (Some(a), Some(b)) => {
                 let buckets = a.buckets.max(b.buckets);
-                // The buckets of different digests do not correspond, so all are listed.
+                // Masks for different bucket counts cannot be combined, so list all buckets in that
+                // case.
                 let all = u64::MAX >> (MAX_BUCKETS - buckets);
                 let is_comparable = a.buckets == b.buckets;
                 let mask = if is_comparable { a.mask | b.mask } else { all };
@@ -78,7 +79,8 @@ impl PendingMessages {
         self.records.extend(new.records);
 
         if self.announce.len() > MAX_KEYS {
-            // A digest is smaller, and also lets the neighbour find the changed records.
+            // Send a digest instead of so many announcements. It is smaller, and also lets the
+            // neighbour find the changed records.
             self.announce.clear();
             self.digest = Some(DigestSize::Long);
         }
@@ -121,18 +123,21 @@ mod tests {
             ..PendingMessages::default()
         };
         assert!(PendingMessages::default().is_empty() && !pending(0).is_empty());
+
         let merged = pending(0).merge(pending(1));
         assert_eq!(merged.list, Some(listing(8, 3, false)));
         assert_eq!(
             (merged.announce.len(), merged.digest),
             (5001, Some(DigestSize::Short))
         );
+
         let merged = merged.merge(pending(9000));
         assert_eq!(
             (merged.announce.len(), merged.digest),
             (0, Some(DigestSize::Long))
         );
         assert_eq!(merged.request.len(), MAX_KEYS);
+
         let finer = PendingMessages {
             list: Some(listing(64, 1, true)),
             ..PendingMessages::default()

@@ -13,9 +13,9 @@ use crate::gossip::TOPOLOGY;
 use crate::routes::Edges;
 
 impl Mesh {
-    /// Answers an announcement with the records of other processes that supersede the announced
-    /// ones. A restarted peer has to see the record of its previous process to publish a higher
-    /// version, and its neighbours may have dropped that record.
+    /// Answers an announcement by sending back any newer record that another process of the same
+    /// peer published. A restarted peer must see the record of its previous process in order to
+    /// publish a higher version, and its own neighbours may have dropped that record.
     pub(super) fn return_superseding_records(&mut self, conn: ConnId, announced: &Versions) {
         let mut records = announced.clone();
         records.retain(|key, theirs| {
@@ -29,8 +29,9 @@ impl Mesh {
         self.queue_reconcile(conn, &TOPOLOGY.into(), |pending| pending.records = records);
     }
 
-    /// Requests the records of peers that are known by name only. A record that arrives before the
-    /// connection to its peer is removed as unreachable, and nobody announces it again.
+    /// Requests the records of peers that are known by name only. Such a record may have arrived
+    /// before any connection to its peer was known, and been discarded as unreachable. Nobody would
+    /// announce it again.
     pub(crate) fn request_missing_peers(&mut self) {
         let mut requests: BTreeMap<ConnId, Versions> = BTreeMap::new();
         for peer in self.peers.iter().filter(|peer| peer.uid == 0) {

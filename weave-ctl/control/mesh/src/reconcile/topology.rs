@@ -1,5 +1,6 @@
-//! Wire format of topology records: one for each peer, complete or with only the changed
-//! connections.
+//! Wire format of topology records between weave peers. There is one record per peer. It is sent
+//! either complete, or as a delta that lists only the changed connections; `PeerUpdate` is the
+//! decoded form of both.
 //!
 //! ```text
 //! flags (1): 1 has a short ID, 2 incomplete, 4 has addresses, 8 has a limit, 16 signed
@@ -80,7 +81,8 @@ pub(crate) fn versions(peers: &TopologyTable) -> Versions {
         .collect()
 }
 
-/// Encodes topology records. See [`super::Reconcile::records`].
+/// Encodes the `wanted` topology records, up to about `limit` bytes. A record is sent as a delta if
+/// the neighbour's version is recent enough. See [`super::Reconcile::records`].
 #[must_use]
 pub(crate) fn records(peers: &TopologyTable, wanted: &mut Versions, limit: usize) -> Vec<u8> {
     let mut out = Writer::default();
@@ -122,8 +124,8 @@ pub(crate) fn records(peers: &TopologyTable, wanted: &mut Versions, limit: usize
     out.0
 }
 
-/// Returns what the signature of a record covers: its complete encoding without the signature, as
-/// receivers store it.
+/// Returns the bytes that a record's signature covers: its complete encoding without the signature.
+/// The nickname is sanitised and truncated first, because receivers store it that way.
 pub(crate) fn signed_bytes(peer: &PeerSummary) -> Vec<u8> {
     let nickname = printable(peer.nickname.as_bytes());
     let unsigned = PeerSummary {
@@ -236,8 +238,8 @@ fn put_link(out: &mut Writer, link: &ConnectionSummary) {
     out.0.extend(link.name.to_bytes());
 
     let text = link.remote_addr.as_str();
-    // Weave Net peers must get the text unchanged, so only addresses in canonical form are
-    // shortened.
+    // Use the compact binary form only if it converts back to exactly the same text, because Weave
+    // Net peers must receive the text unchanged.
     let address = text.parse::<SocketAddr>().ok();
     match address.filter(|addr| addr.to_string() == text) {
         Some(SocketAddr::V4(addr)) => {
@@ -471,6 +473,7 @@ mod tests {
             }
             let last = states.last().unwrap();
             prop_assert_eq!(sender.get(name(1)), Some(last));
+
             let mut seen = seen.map(|s| s.index(states.len()));
             seen.sort_unstable();
             let mut requester = table();
@@ -478,6 +481,7 @@ mod tests {
             let has = record_version(requester.get(name(1)).unwrap()).unwrap();
             let payload = records(&sender, &mut Versions::from([(1, has)]), 1000);
             requester.apply(vec![states[seen[1]].clone()]);
+
             let mut decoded = decode(&payload).unwrap();
             let record = decoded.pop().unwrap();
             if let Some(whole) = record.complete(requester.get(name(1))) {
@@ -486,6 +490,7 @@ mod tests {
                 // Happens only if the requester has seen another process of the peer meanwhile.
                 prop_assert!(states[seen[0]].uid != states[seen[1]].uid);
             }
+
             let payload = records(&sender, &mut Versions::from([(1, Version::default())]), 1000);
             prop_assert_eq!(decode(&payload).unwrap(), [PeerUpdate { peer: last.clone(), changes: None }]);
         }
@@ -494,6 +499,7 @@ mod tests {
         fn arbitrary_bytes_never_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..200), states in states(),
                      at in any::<prop::sample::Index>(), byte: u8) {
             let _ = decode(&bytes);
+
             let mut sender = table();
             for state in states {
                 drop(sender.apply(vec![state]));
@@ -525,20 +531,23 @@ mod tests {
             full_mesh_limit: None,
             signature: None,
         };
+
         let mut peers = table();
         peers.apply(vec![record.clone()]);
         let before = record_version(&record).unwrap();
+
         record.version = 2;
         record.connections.remove(7);
         record.connections.push(link(100));
         peers.apply(vec![record.clone()]);
+
         let mut whole = Versions::from([(1, Version::default())]);
         let mut changes = Versions::from([(1, before)]);
         let sizes = [&mut whole, &mut changes].map(|wanted| records(&peers, wanted, 1 << 20).len());
         assert!(sizes[0] > 1000 && sizes[1] < 100, "{sizes:?}");
     }
 
-    /// wire.md B.7.
+    /// Checks the encoding against the test vectors in wire.md B.7.
     #[test]
     fn vectors_of_the_specification() {
         let link = |to: u64| ConnectionSummary {
@@ -567,6 +576,7 @@ mod tests {
                 .map(|byte| format!("{byte:02x}"))
                 .collect::<String>()
         };
+
         let before = record_version(&peer(7, &[2])).unwrap();
         assert_eq!(before.tag, 0xe243_f502);
 
@@ -576,6 +586,7 @@ mod tests {
             hex(&peers, Version::default()),
             "0102000000000105686f737431112233445566778807012301020000000002070a0000021a7f"
         );
+
         let mut peers = table();
         peers.apply(vec![peer(7, &[2, 3])]);
         peers.apply(vec![peer(8, &[2])]);

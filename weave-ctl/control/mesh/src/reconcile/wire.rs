@@ -1,5 +1,6 @@
-//! Wire format of reconcile messages: TCP tag 17, only between neighbours that both have the
-//! feature.
+//! Wire format of reconcile messages (TCP tag 17). They are sent only between neighbours that both
+//! announce the `Gossip` feature. `ReconcilePacket` is one message; `Writer` and `Reader` are also
+//! used by the channels to encode their records.
 //!
 //! ```text
 //! version (1) | kind (1) | length of the channel's name (1) | name | scope (4) | body, depending on the kind:
@@ -31,7 +32,8 @@ const MIN_VERSION_SIZE: usize = 6;
 pub(crate) struct ReconcilePacket {
     /// Name of the channel.
     pub(crate) channel: String,
-    /// See [`super::Reconcile::scope`].
+    /// Compatibility number of the channel. Peers exchange single records only if their numbers are
+    /// equal; see [`super::Reconcile::scope`].
     pub(crate) scope: u32,
     pub(crate) body: ReconcileBody,
 }
@@ -292,7 +294,7 @@ impl<'a> Reader<'a> {
         Err(WireError::OutOfRange("number"))
     }
 
-    /// Reads an element count. Fails if the remaining bytes cannot hold that many elements of
+    /// Reads an element count. Fails if the remaining bytes cannot contain that many elements of
     /// `min_size` bytes.
     ///
     /// # Errors
@@ -406,10 +408,12 @@ mod tests {
             let packet = ReconcilePacket { channel, scope, body };
             let mut bytes = packet.encode();
             prop_assert_eq!(ReconcilePacket::decode(&bytes), Ok(packet.clone()));
+
             // A truncated or damaged message is refused or decoded to something else, but never
             // causes a panic.
             let short = bytes.get(..cut.index(bytes.len())).unwrap();
             prop_assert!(ReconcilePacket::decode(short).is_err() || matches!(packet.body, ReconcileBody::Records(_)));
+
             let at = at.index(bytes.len());
             bytes[at] ^= 1 << bit;
             if let Ok(other) = ReconcilePacket::decode(&bytes) {
@@ -464,7 +468,7 @@ mod tests {
         }
     }
 
-    /// wire.md B.7.
+    /// Checks the encoding against the test vectors in wire.md B.7.
     #[test]
     fn vectors_of_the_specification() {
         let key = 0x0200_0000_0001;
@@ -485,6 +489,7 @@ mod tests {
             origin: None,
             versions: versions.clone(),
         };
+
         for (body, expected) in [
             (digest, "000000005f5e1000005d07e7b6247645be"),
             (
@@ -512,6 +517,7 @@ mod tests {
             );
             assert_eq!(ReconcilePacket::decode(&bytes), Ok(packet));
         }
+
         let texts = [&b""[..], b"abc", b"weave.local."].map(super::super::hash);
         assert_eq!(texts, [0, 0x46a4_39dc_347e_b449, 0xe1c0_633a_6628_2c3f]);
     }

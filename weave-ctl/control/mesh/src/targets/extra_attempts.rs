@@ -12,7 +12,7 @@ use super::{AttemptEnd, DialTarget, DialTargets, TargetState};
 pub enum DialEffort {
     /// The usual timeout.
     Full,
-    /// Less than the kernel waits before it repeats the SYN.
+    /// A timeout so short that the kernel sends only one SYN.
     Brief,
 }
 
@@ -50,8 +50,8 @@ impl DialTargets {
         self.is_attempting(addr) || ended == Some(AttemptEnd::Unanswered)
     }
 
-    /// Returns whether a target may be polled. One that answers, only to refuse or to disconnect,
-    /// would cost a handshake each time.
+    /// Returns whether a target may be polled. A target that answered and then refused or dropped
+    /// the connection is not polled, because each poll would cost a full handshake.
     pub(crate) fn may_poll(&self, addr: SocketAddr) -> bool {
         self.targets.get(&addr).is_some_and(|target| {
             matches!(target.state, TargetState::Waiting | TargetState::Attempting)

@@ -15,8 +15,8 @@ use crate::entry::DnsEntryId;
 /// Hostname of the entries that contain a peer's IPv6 range. It is outside any local domain.
 pub(super) const RANGE_NAME: &str = "ipalloc-range6.";
 
-/// Hostname of the entries that say that an IPv4 address has a name, but its implied IPv6 address
-/// does not exist.
+/// Hostname of the marker entries for containers that have an IPv4 address but not the IPv6 address
+/// derived from it.
 pub(super) const IPV4_ONLY_NAME: &str = "ipv4-only.";
 
 /// Returns whether the entry describes IPv6 addresses (control.md 2.8) instead of naming a
@@ -50,14 +50,14 @@ impl Names {
         self.insert(out, &range.range().to_string(), prefix, RANGE_NAME)
     }
 
-    /// Tells all peers which of this host's named IPv4 addresses lack their implied IPv6 address,
-    /// so that no AAAA record leads to it.
+    /// Tells all peers which of this host's named IPv4 addresses have no matching IPv6 address, so
+    /// that no AAAA record is generated for them.
     pub fn mark_ipv4_only(
         &mut self,
         out: &mut dyn ChannelContext,
         lacks_ipv6: impl Fn(Ipv4Addr) -> bool,
     ) {
-        let lacking: BTreeSet<IpAddr> = self
+        let ipv4_only: BTreeSet<IpAddr> = self
             .own()
             .filter(|id| !is_internal(id))
             .map(|id| id.ip())
@@ -65,10 +65,10 @@ impl Names {
             .collect();
 
         self.delete_any_where(out, |id| {
-            id.hostname() == IPV4_ONLY_NAME && !lacking.contains(&id.ip())
+            id.hostname() == IPV4_ONLY_NAME && !ipv4_only.contains(&id.ip())
         });
 
-        for addr in lacking {
+        for addr in ipv4_only {
             // If the table is full, the next call tries again.
             let _ = self.insert(out, "", addr, IPV4_ONLY_NAME);
         }

@@ -1,4 +1,8 @@
-//! Merging of the entries that other peers send (control.md 2.2).
+//! Merging of the DNS entries that other peers send (control.md 2.2).
+//!
+//! The later version of an entry wins, except that this host corrects wrong versions of its own
+//! entries. Entries of a peer that is not in the topology yet wait as `PendingDnsEntry` until it
+//! appears.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,70 +44,78 @@ pub(super) struct PendingDnsEntry {
 }
 
 impl Names {
-    /// Merges a received entry (control.md 2.2, steps 2 to 4).
+    /// Merges a received entry into the table, and records the outcome in `result` (control.md
+    /// 2.2).
     pub(crate) fn merge_entry(
         &mut self,
         out: &dyn ChannelContext,
-        received: ReceivedDnsEntry,
+        mut received: ReceivedDnsEntry,
         result: &mut MergeResult,
     ) {
         if !self.is_acceptable(&received) {
             return self.skip(1);
         }
 
-        let ReceivedDnsEntry {
-            id,
-            mut state,
-            mut age,
-            mut signature,
-        } = received;
         let now = out.now();
         self.latest = now;
-        let stored = self.stored(&id);
+        let stored = self.stored(&received.id);
 
-        let mut corrects = false;
-        if id.origin() == self.local_peer {
-            // Only this host changes its entries: another version stems from an earlier run of this
-            // daemon.
+        let mut is_correction = false;
+        if received.id.origin() == self.local_peer {
+            // Only this host changes its own entries, so a different version must come from an
+            // earlier run of this daemon. Override it with the current state, or with a tombstone
+            // if the entry no longer exists.
             if let Some((id, stored)) = stored {
-                if self.correct_own_entry(&id, stored, state) {
+                if self.correct_own_entry(&id, stored, received.state) {
                     result.corrected.insert(Arc::clone(&id));
                 }
                 result.present.insert(id);
                 return;
             }
 
-            if state.is_live() {
-                state = DnsEntryState {
-                    version: state.next_version(),
+            if received.state.is_live() {
+                received.state = DnsEntryState {
+                    version: received.state.next_version(),
                     tombstone: tombstone(out),
                 };
-                age = Duration::ZERO;
-                signature = None;
-                corrects = true;
+                received.age = Duration::ZERO;
+                received.signature = None;
+                is_correction = true;
             }
-        } else if !out.is_known(id.origin()) {
-            // The signature is verified only for entries that are later than the stored one, so no
-            // others may be kept.
-            if stored.is_none_or(|(_, stored)| state.is_later_than(stored.state)) {
-                self.add_pending(
-                    now,
-                    ReceivedDnsEntry {
-                        id,
-                        state,
-                        age,
-                        signature,
-                    },
-                );
+        } else if !out.is_known(received.id.origin()) {
+            // Keep the entry only if it is later than the stored one, because the signatures of
+            // other entries have not been verified.
+            if stored.is_none_or(|(_, stored)| received.state.is_later_than(stored.state)) {
+                self.add_pending(now, received);
             }
             return;
         }
 
+        self.store_if_later(now, received, stored, is_correction, result);
+    }
+
+    /// Stores `received` if it is later than the `stored` entry, or is new and fits into the table.
+    /// `is_correction` marks a tombstone that this host has made for an obsolete entry of its own.
+    fn store_if_later(
+        &mut self,
+        now: Now,
+        received: ReceivedDnsEntry,
+        stored: Option<(Arc<DnsEntryId>, StoredDnsEntry)>,
+        is_correction: bool,
+        result: &mut MergeResult,
+    ) {
+        let ReceivedDnsEntry {
+            id,
+            state,
+            age,
+            signature,
+        } = received;
+
         let expires = now + TOMBSTONE_LIFE.saturating_sub(age);
         let id = match stored {
             Some((id, stored)) if state.is_later_than(stored.state) => {
-                // A deletion that is news here may be news to other peers too, so its tombstone
-                // gets the full lifetime, whatever its age.
+                // If this host has only just learned of a deletion, other peers may not know of it
+                // either. So give the tombstone its full lifetime, whatever its age.
                 let late = stored.state.is_live() && !state.is_live();
                 self.set(
                     &id,
@@ -121,7 +133,7 @@ impl Names {
                 let id = Arc::new(id);
                 self.set(&id, state, expires);
                 self.keep_signature(&id, signature);
-                if corrects {
+                if is_correction {
                     result.corrected.insert(Arc::clone(&id))
                 } else {
                     result.merged.insert(Arc::clone(&id))

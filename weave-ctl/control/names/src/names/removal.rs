@@ -21,7 +21,8 @@ impl NameFilter {
 }
 
 impl Names {
-    /// Deletes the matching names of this host, also in their projects, and returns their number.
+    /// Deletes this host's names that match `filter`, along with their project-qualified forms.
+    /// Returns the number of deleted entries.
     pub fn remove(&mut self, out: &mut dyn ChannelContext, filter: &NameFilter) -> usize {
         let Some(name) = &filter.name else {
             return self.delete_where(out, |id| filter.matches_owner(id));

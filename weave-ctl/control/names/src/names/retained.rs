@@ -1,7 +1,7 @@
-//! Entries of peers that have vanished from the topology (control.md 2.2). Usually only a daemon
-//! restarts, that of the peer or of a relay, and the containers keep running. Such entries are
-//! therefore *retained*: they are answered, but not gossiped, until the peer sends its names again,
-//! leaves for good, or stays away for too long.
+//! Entries of peers that have vanished from the topology (control.md 2.2). Usually the peer's
+//! daemon or a relay's daemon is just restarting, and the containers keep running. Such entries are
+//! therefore *retained*: they still answer queries, but are not gossiped. That lasts until the peer
+//! sends its names again, leaves for good, or stays away for too long.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,8 @@ use crate::entry::{DnsEntryId, DnsEntryState};
 /// Time for which entries are retained: as long as the kernel keeps forwarding to a disconnected
 /// peer.
 const RETENTION: Duration = Duration::from_secs(60);
-/// Minimum time that a returning peer gets to send the rest of its names after the first.
+/// Once a returning peer has sent its first name, its retained entries stay this long while it
+/// sends the rest.
 const RESEND_TIME: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
@@ -58,8 +59,8 @@ impl Names {
     }
 
     pub(super) fn expire_retained(&mut self, now: Now) {
-        // A peer that returns from a backup, or without its data, sends no tombstones for the names
-        // that it has forgotten.
+        // Expire a peer's retained entries soon after it returns. If it was restored from a backup
+        // or has lost its data, it sends no tombstones for the names that it has forgotten.
         for (id, retained) in &mut self.retained {
             if self.by_origin.contains_key(&id.origin()) {
                 retained.until = retained.until.min(now + RESEND_TIME);

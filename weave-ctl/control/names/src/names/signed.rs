@@ -1,5 +1,6 @@
-//! Entries in a cluster with host keys: their signatures (wire.md 13.10), and which of them are
-//! authorized (control.md 2.10).
+//! DNS entries in a cluster with host keys. This module signs and verifies entries (wire.md 13.10),
+//! and applies the `NameAuthority` that decides which of them may answer queries (control.md 2.10).
+//! A cluster is *locked* once it requires host keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,7 +21,8 @@ use crate::versions::signed_bytes;
 #[derive(Debug)]
 pub(super) struct EntrySignatures {
     members: Arc<Members>,
-    /// Entries of this host are signed when they are first sent.
+    /// Signature of each entry's current state. This host's own entries are signed when they are
+    /// first sent.
     signatures: BTreeMap<Arc<DnsEntryId>, Signature>,
 }
 
@@ -65,8 +67,9 @@ impl Names {
         self.signed.is_some()
     }
 
-    /// Returns the state of a new entry. With host keys its version begins at the time, so that no
-    /// tombstone of an earlier entry, which a relay may have kept, is later.
+    /// Returns the state of a new entry. With host keys, the version starts at the current time in
+    /// milliseconds, so that it beats any old tombstone for the same entry that another peer may
+    /// have kept.
     pub(super) fn first_state(&self, out: &dyn ChannelContext) -> DnsEntryState {
         let milliseconds = out.unix_now().unsigned_abs().saturating_mul(1000);
         DnsEntryState {
@@ -138,7 +141,8 @@ impl Names {
         signatures.get(id).copied()
     }
 
-    /// Sets what each host may name, and marks the answers that this changes.
+    /// Sets the rules for which names each host may register, and marks the affected answers as
+    /// changed.
     pub fn set_authority(&mut self, authority: NameAuthority) {
         let changed = match &self.authority {
             Some(earlier) => authority.changed_since(earlier),
@@ -167,13 +171,14 @@ impl Names {
         }
     }
 
-    /// Returns what each host may name; `None` if every host may name anything.
+    /// Returns the rules for which names each host may register; `None` if there are no
+    /// restrictions.
     #[must_use]
     pub fn authority(&self) -> Option<&NameAuthority> {
         self.authority.as_ref()
     }
 
-    /// Returns whether an entry is answered. This host trusts its own.
+    /// Returns whether an entry may be used to answer queries. This host's own entries always may.
     pub(super) fn counts(&self, id: &DnsEntryId) -> bool {
         id.origin() == self.local_peer
             || is_internal(id)
@@ -183,7 +188,8 @@ impl Names {
                 .is_none_or(|authority| authority.check(id, &self.domain).is_ok())
     }
 
-    /// Returns whether an entry may also lead to a further address, which its own implies.
+    /// Returns whether an entry may also resolve to `address`, an IPv6 address derived from its
+    /// IPv4 address.
     #[must_use]
     pub fn may_lead_to(&self, id: &DnsEntryId, address: IpAddr) -> bool {
         id.origin() == self.local_peer

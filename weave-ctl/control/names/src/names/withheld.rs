@@ -1,4 +1,5 @@
-//! Withholding of this host's names while their addresses lead elsewhere.
+//! Withholds this host's names from the cluster while their addresses are unusable, for example
+//! because another host owns them now.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,8 +11,7 @@ use super::ipv6::is_internal;
 use super::{Ids, MAX_PER_ORIGIN, NameError, Names};
 use crate::entry::DnsEntryId;
 
-/// Names of this host that are registered, but not published because their addresses lead
-/// elsewhere.
+/// Names of this host that are registered, but not published because their addresses are unusable.
 #[derive(Debug, Default)]
 pub(super) struct WithheldNames {
     pub(super) addresses: BTreeSet<IpAddr>,
@@ -33,9 +33,9 @@ impl Names {
         Ok(())
     }
 
-    /// Takes this host's names for these addresses out of the cluster, and publishes those that
-    /// earlier calls have withheld for other addresses. Withheld names stay registered: they are
-    /// saved, and can be removed.
+    /// Unpublishes this host's names for `addresses`, and republishes previously withheld names for
+    /// all other addresses. Withheld names stay registered, so they are still saved and can still
+    /// be removed.
     pub fn withhold(&mut self, out: &mut dyn ChannelContext, addresses: BTreeSet<IpAddr>) {
         if addresses == self.withheld.addresses {
             return;

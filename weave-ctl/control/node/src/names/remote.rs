@@ -1,5 +1,4 @@
-//! What this host knows about the names of other peers across restarts, theirs and its own
-//! (control.md 2.2).
+//! Keeps DNS answers stable while this daemon or another peer's daemon restarts (control.md 2.2).
 //!
 //! A peer without a route is *away* for [`RESTART_TIME`], and still counts as reachable. The store
 //! lists the reachable peers, and which of them answer for each *subject*: a name, or the address
@@ -17,9 +16,10 @@ use weave_types::name::PeerName;
 
 use crate::Updates;
 
-/// Prefix of the keys in the store, which the subject follows. The value is a list of peers.
+/// Prefix of the keys in the store. The rest of the key is a name or an address, and the value is a
+/// list of peers.
 pub(crate) const PREFIX: &str = "remote-name:";
-/// Stands in place of a subject for the list of reachable peers.
+/// Pseudo-subject under which the list of reachable peers is saved.
 const ALL_PEERS: &str = "";
 /// Maximum number of saved subjects.
 const MAX_SUBJECTS: usize = 20_000;
@@ -27,10 +27,11 @@ const MAX_SUBJECTS: usize = 20_000;
 const RESTART_TIME: Duration = Duration::from_secs(15);
 /// Time for which new names are awaited after all peers and expected subjects are back.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
-/// Time without progress after which the expected subjects of connected peers count as deleted.
+/// If nothing arrives for this long, the names still expected from connected peers are assumed to
+/// have been deleted.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
-/// Minimum interval between saves, which would otherwise delay those of addresses in a busy
-/// cluster.
+/// Minimum interval between saves. In a busy cluster, more frequent saves would delay the saving of
+/// address allocations.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Peers by subject.
@@ -40,7 +41,7 @@ pub(crate) type Origins = BTreeMap<String, BTreeSet<PeerName>>;
 struct StartupWait {
     /// Subjects, each with the peers that have sent it so far.
     expected: Origins,
-    /// Time at which a peer or a subject was last back.
+    /// Time at which an expected peer, name or address last arrived.
     progress_at: Now,
     ends: Now,
 }
@@ -54,7 +55,7 @@ pub(crate) struct RemoteNames {
     /// Peers that are away, each with the time at which it becomes unreachable.
     away: BTreeMap<PeerName, Now>,
     wait: Option<StartupWait>,
-    /// Whether the zone has the current gaps.
+    /// Whether the zone has been told about the current set of missing names.
     is_published: bool,
     /// Content of the store, including `unsaved`.
     saved: Origins,
@@ -170,7 +171,8 @@ impl RemoteNames {
         Some(wait.ends.min(wait.progress_at + pause))
     }
 
-    /// Returns what the zone lacks, if that has changed.
+    /// Returns the names that may still be missing from the zone, if that has changed since the
+    /// last call.
     pub(super) fn take_gaps(&mut self, now: Now) -> Option<ZoneGaps> {
         if self.wait_deadline().is_some_and(|at| at <= now)
             && let Some(wait) = self.wait.take()

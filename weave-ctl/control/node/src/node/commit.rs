@@ -1,5 +1,9 @@
 //! Commit order: changes of the allocator are saved before the answers and messages that depend on
 //! them are sent.
+//!
+//! Until the save completes, that output waits in a `HeldOutput`. If the save fails, the allocator
+//! is rolled back and the output is discarded, so that no client or peer ever sees an allocation
+//! that a crash could lose.
 
 use weave_ipam::allocator::{CHANNEL, PersistedIpam};
 use weave_ipam::delegations;
@@ -14,7 +18,7 @@ use crate::saving::{AfterSaveAction, DeferredOutput};
 use crate::{ConnectionCommand, NodeOutput, RequestError, Save, SaveFailure, Time};
 
 impl Node {
-    /// Sends messages and answers, or holds them back until the allocator's changes are saved.
+    /// Sends messages and answers, or delays them until the allocator's changes are saved.
     /// While one save is in progress, further changes wait and are saved together.
     pub(super) fn commit(&mut self, time: Time) {
         // Messages are encoded before the changes are taken, so that the save covers everything
@@ -46,7 +50,8 @@ impl Node {
             self.addresses_changed(time);
         }
 
-        // A paused allocator changes nothing by itself: these changes came from other peers.
+        // A read-only allocator makes no changes of its own, so these came from other peers. No
+        // output needs to wait for them.
         if is_paused && let Some(changes) = changes.take() {
             self.saving
                 .start(Save::LearntAddresses(changes), AfterSaveAction::Nothing);
@@ -61,7 +66,7 @@ impl Node {
 
         while !messages.is_empty() {
             for (conn, body) in messages {
-                self.send_or_hold(time, conn, body);
+                self.send_or_delay(time, conn, body);
             }
             messages = self.take_messages(time);
         }
@@ -85,21 +90,22 @@ impl Node {
             while self.links.has_room(conn, messages.len() - first)
                 && let Some(body) = self.gossip.poll_send(time, conn)
             {
-                self.links.count_deferred(time.now, conn, body.len());
+                self.links.enqueue(time.now, conn, body.len());
                 messages.push((conn, body));
             }
         }
         messages
     }
 
-    /// Sends a message while the allocator has unsaved changes, unless it may reveal them. Messages
-    /// that wait leave their room to later ones, so that a hanging disk never blocks a connection.
-    fn send_or_hold(&mut self, time: Time, conn: ConnId, body: Vec<u8>) {
+    /// Sends a message while the allocator has unsaved changes, or delays it if it could reveal
+    /// them. Delayed messages do not count against the connection's send window, so a hanging disk
+    /// never blocks a connection.
+    fn send_or_delay(&mut self, time: Time, conn: ConnId, body: Vec<u8>) {
         if !NodeGossip::tells_of_addresses(self.identity.name, &body) {
             self.send(conn, body);
-        } else if self.links.has_too_many_deferred(conn) {
-            // Periodic gossip and repeated requests make up for the loss, as after a broken
-            // connection.
+        } else if self.links.has_too_many_delayed(conn) {
+            // Drop the message. Periodic gossip and repeated requests make up for the loss, as
+            // after a broken connection.
             self.links.discard(time.now, conn);
         } else {
             self.deferred.messages.push((conn, body));
@@ -207,7 +213,8 @@ impl Node {
             allocator.filter(|allocator| failure.is_none() && allocator.is_read_only())
         {
             allocator.set_read_only(false);
-            // Addresses in use could not be recorded meanwhile.
+            // Look for attached containers again, because their addresses could not be recorded
+            // while the disk was failing.
             self.out.push(NodeOutput::FindAttached);
         }
 

@@ -1,4 +1,8 @@
-//! Connections: their admission and their end, and the peers to dial.
+//! The node's handling of control connections: admitting them after the handshake, closing them,
+//! and updating the peers to dial.
+//!
+//! A connection reaches the mesh only after the password, the roster and, in Kubernetes, the node
+//! list have accepted it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -85,7 +89,8 @@ impl Node {
             return self.gossip.handle(time, failed);
         }
 
-        // The peer may have shown its own admission, after which its name is no longer excluded.
+        // Apply roster changes before the mesh sees the connection. The peer may have just
+        // presented its own admission, which the mesh needs in order to accept its name.
         self.follow_roster(time);
 
         // The overlays are not encrypted if both ends trust the network between them (wire.md 2.7).
@@ -182,7 +187,8 @@ impl Node {
     }
 
     pub(super) fn announce_known_peers(&mut self) {
-        // Without a password or keys anybody could announce addresses.
+        // Include addresses learned through gossip only in an encrypted cluster. Without a password
+        // or keys, anybody could announce addresses.
         let addresses = self
             .gossip
             .mesh

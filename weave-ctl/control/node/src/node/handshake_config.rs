@@ -1,4 +1,5 @@
-//! This host's part of handshakes, and its claim to the peer name.
+//! What this host announces in handshakes, and how it defends or gives up its peer name in a name
+//! collision.
 
 use std::collections::BTreeMap;
 
@@ -33,8 +34,8 @@ impl Node {
     /// Returns what this host would lose by giving up its peer name.
     fn name_stake(&self) -> NameStake {
         if self.config.is_name_given && !self.has_bound_name() {
-            // A name that is bound to a key is excluded, because one of two hosts with the same key
-            // has to give way.
+            // A name given with `--name` is never given up, unless it is bound to a host key. Of
+            // two hosts with the same key, one has to give way.
             NameStake::Chosen
         } else if self.hold.is_some() {
             // A restored copy gives way to an original that still runs.
@@ -52,7 +53,7 @@ impl Node {
         }
     }
 
-    /// Puts the passwords, the key and the roster in force for key exchanges.
+    /// Passes the current passwords, host key and roster to the paths, for their key exchanges.
     pub(super) fn update_path_credentials(&mut self) {
         let passwords = self.keyring.passwords().cloned();
         let host = self.gossip.parts.trust.credentials().cloned();
@@ -63,15 +64,15 @@ impl Node {
         self.paths.set_credentials(credentials);
     }
 
-    /// Outputs this host's part of future handshakes.
+    /// Outputs the settings for future handshakes.
     pub(super) fn publish_handshake_config(&mut self) {
         self.connection(ConnectionCommand::HandshakeConfig(Box::new(
             self.handshake_config(),
         )));
     }
 
-    /// Returns this host's part of handshakes, until [`ConnectionCommand::HandshakeConfig`]
-    /// replaces it.
+    /// Returns the current handshake settings. They are valid until a
+    /// [`ConnectionCommand::HandshakeConfig`] replaces them.
     #[must_use]
     pub fn handshake_config(&self) -> HandshakeConfig {
         let implementation = format!("weave-ctl {}", weave_types::VERSION);

@@ -1,5 +1,6 @@
-//! Gossip channel `weave-paths` (wire.md 14.2, 14.5): messages between indirect peers, and the
-//! notice that the cluster has hosts which know nothing of them.
+//! Gossip channel `weave-paths` (wire.md 14.2, 14.5). It carries path messages between peers that
+//! are not neighbours. It also carries a *notice*, a broadcast saying that the cluster has older
+//! hosts that do not support these messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use crate::Time;
 pub(crate) const CHANNEL: &str = weave_mesh::channel::PATHS_CHANNEL;
 /// Maximum length of a message, in bytes.
 pub(crate) const MAX_MESSAGE: usize = 4096;
-/// Time for which a notice about older hosts counts. It is repeated with each tick.
+/// How long a notice that the cluster has older hosts stays valid. The sender repeats it with each
+/// tick.
 const NOTICE_LIFETIME: Duration = Duration::from_secs(20);
 /// Minimum interval between notices that changes of the topology cause.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(200);
@@ -61,8 +63,8 @@ impl Node {
         }
     }
 
-    /// Tells all peers if a neighbour is an older host, unless another peer has just done so or
-    /// nothing is relayed.
+    /// Broadcasts a notice if a neighbour is an older host. Skips this if another peer has just
+    /// sent one, or if all peers are connected directly, so that no traffic is relayed.
     pub(super) fn give_notice(&mut self, time: Time, trigger: NoticeTrigger) {
         let mesh = &self.gossip.mesh;
         let pause = match trigger {

@@ -3,11 +3,11 @@
 //!
 //! # States
 //! A node has *no list* until the API server has sent the first one, and keeps the latest across
-//! restarts. Without a list it admits nobody, unless the cluster has no password or the node has
-//! been a member before, as after Weave Net.
+//! restarts. Without a list it admits nobody, unless the cluster has no password or the node
+//! already has IPAM data, as after an upgrade from Weave Net.
 //!
 //! # Invariants
-//! - Each neighbour is welcome according to the latest list.
+//! - Each neighbour is allowed by the latest list.
 //! - No name on the list is excluded from the topology.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -38,8 +38,8 @@ struct PersistedNodeList {
     name: PeerName,
     key: SecretKey,
     list: Option<NodeList>,
-    /// Names of deleted peers, the latest first. Neighbours that have not heard of that still
-    /// report them.
+    /// Names of deleted peers, the latest first. They are excluded from the topology, because
+    /// neighbours that have not learned of the deletion still report them.
     deleted: VecDeque<PeerName>,
 }
 
@@ -54,7 +54,8 @@ struct ConnectedNode {
 /// Peers of a Kubernetes cluster, as one node knows them.
 pub(super) struct KubernetesNodes {
     state: PersistedNodeList,
-    /// Without a password no key can be proved, so only names are checked.
+    /// Whether the cluster has a password. Without one, peers cannot prove their keys, so only
+    /// names are checked.
     has_password: bool,
     /// Whether all peers are admitted while there is no list.
     is_open_at_first: bool,
@@ -105,7 +106,7 @@ impl KubernetesNodes {
         self.neighbours.remove(&conn);
     }
 
-    /// Returns the reason why a peer is not welcome.
+    /// Returns the reason to refuse `peer`; `None` if it is allowed.
     fn objection(&self, peer: &ConnectedNode) -> Option<&'static str> {
         let Some(list) = &self.state.list else {
             return (!self.is_open_at_first)
@@ -188,7 +189,8 @@ impl Node {
         }
 
         nodes.neighbours.insert(done.conn, peer);
-        // A node has returned to Weave Net, or a host outside Kubernetes has been allowed.
+        // The peer was deleted earlier but is allowed again, so stop excluding it. This happens
+        // when a node goes back to Weave Net, or when a host outside Kubernetes is allowed.
         if nodes.state.deleted.contains(&name) {
             nodes.state.deleted.retain(|deleted| *deleted != name);
             self.exclude_deleted_nodes(time);
@@ -197,8 +199,8 @@ impl Node {
         Ok(())
     }
 
-    /// Cuts off the peers that are not on a new list. Returns what this node has to publish; `None`
-    /// outside Kubernetes.
+    /// Applies a new node list, and disconnects the peers that are not on it. Returns the identity
+    /// that this node must publish on its Node object; `None` outside Kubernetes.
     pub(super) fn set_nodes(&mut self, time: Time, list: &NodeList) -> Option<NodeIdentity> {
         let nodes = self.nodes.as_mut()?;
         let own = NodeIdentity {

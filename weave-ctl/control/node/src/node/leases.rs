@@ -1,4 +1,8 @@
-//! Ephemeral hosts: the lease of this host, and those that it grants as an admin (wire.md 13.7).
+//! Leases of ephemeral hosts (wire.md 13.7).
+//!
+//! On an ephemeral host, this module renews the lease with the *lease server*, the admin that
+//! admitted the host, and disconnects the containers when the lease ends. On an admin, it grants
+//! leases and removes the hosts that stop renewing.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -18,7 +22,7 @@ pub(super) struct HostLeases {
     lease_server: LeaseServer,
     /// Content of the last [`NodeOutput::AddressUse`].
     announced: Option<AddressUse>,
-    /// Requests that wait until the lease server knows that this host leaves.
+    /// Requests that wait until the lease server knows that this host is leaving.
     leaving: Vec<RequestId>,
 }
 
@@ -59,8 +63,8 @@ impl Node {
         }
     }
 
-    /// Handles the messages about leases, renews this host's, and tells the kernel which addresses
-    /// it may use.
+    /// Handles received lease messages, renews this host's lease, and tells the kernel which
+    /// addresses the host may use.
     pub(super) fn serve_leases(&mut self, time: Time) {
         for (signer, message) in self.gossip.parts.trust.take_lease_messages() {
             if self.hold.is_none()
@@ -80,8 +84,9 @@ impl Node {
                 self.gossip.send_lease_message(time, lease_server, request)
             });
             if self.leases.lessee.is_overdue(time.since_boot) {
-                // A host on the route may have failed, which its neighbours can take longer to
-                // notice than the lease lasts.
+                // The renewal is overdue, so connect to the lease server directly. A host on the
+                // route may have failed, and its neighbours can take longer to notice that than the
+                // lease lasts.
                 self.paths
                     .require_connection(time.now, &self.gossip.mesh, lease_server);
             }
@@ -108,8 +113,8 @@ impl Node {
         }
     }
 
-    /// Publishes no name for an address that this host may not use, as its clients would reach a
-    /// stranger.
+    /// Unpublishes the DNS names of addresses that this host may not use, because clients would
+    /// reach the wrong container.
     pub(super) fn withhold_names(&mut self, time: Time) {
         let addresses = self
             .allocator()
@@ -145,7 +150,7 @@ impl Node {
             return self
                 .leases
                 .lease_server
-                .on_message(time.now, signer, message, (ticket, space));
+                .on_message(time.now, signer, message, ticket, space);
         };
 
         match message {
@@ -155,11 +160,12 @@ impl Node {
                 ticket,
                 space,
             } => {
-                // A lease server without an allocator takes nothing over.
+                // A lease server without an allocator sends no hash. It never takes addresses over,
+                // so that counts as agreement.
                 let both = space.zip(self.space_fingerprint(self.identity.name));
                 let agrees = both.is_none_or(|(theirs, ours)| theirs == ours);
                 let lessee = &mut self.leases.lessee;
-                lessee.on_grant(time.since_boot, (asked, ticket), lease.absence(), agrees)
+                lessee.on_grant(time.since_boot, asked, ticket, lease.absence(), agrees)
             }
             LeaseMessage::Left => {
                 let waiting = self.leases.take_waiting();
@@ -170,8 +176,8 @@ impl Node {
         }
     }
 
-    /// Gives up this host's lease, and answers once the lease server knows that, or at once if none
-    /// can be told.
+    /// Gives up this host's lease. Answers the request once the lease server has confirmed, or
+    /// immediately if the lease server is unreachable.
     pub(super) fn leave(&mut self, id: RequestId) {
         self.leases.lessee.leave();
         if self

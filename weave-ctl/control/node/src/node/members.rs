@@ -1,5 +1,9 @@
-//! Effects of the roster on the other parts: connections, next hops, network policy, addresses and
-//! the disk.
+//! Applies changes of the roster, the signed list of the cluster's members, to the rest of the
+//! node.
+//!
+//! When a host is admitted or revoked, this module updates connections, next hops, network policy
+//! and the addresses that each host may use, and saves the credentials. `RosterEffects` tracks what
+//! has been applied so far.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -41,8 +45,8 @@ pub(crate) enum CredentialsWaiter {
 /// Progress of the roster's effects.
 #[derive(Default)]
 pub(super) struct RosterEffects {
-    /// Whether the roster that was saved has taken effect. The earlier daemon had applied it to the
-    /// kernel.
+    /// Whether the saved roster has been applied since the start. That first roster is not a
+    /// change, because the previous daemon had already applied it to the kernel.
     has_restored: bool,
     /// Peer names that were evicted at the last change.
     evicted: BTreeSet<PeerName>,
@@ -53,7 +57,8 @@ pub(super) struct RosterEffects {
     waiting: Vec<CredentialsWaiter>,
     /// Whether the last save has failed, and is repeated with the next tick.
     has_failed: bool,
-    /// Number of ticks for which this host has been the one to take over addresses.
+    /// Number of consecutive ticks for which this host has been responsible for taking over the
+    /// addresses of revoked hosts.
     settled: u8,
 }
 
@@ -71,8 +76,8 @@ impl RosterEffects {
 }
 
 impl Node {
-    /// Applies a change of the roster, and saves the credentials. Nothing but answers waits for the
-    /// disk.
+    /// Applies a change of the roster, and saves the credentials. The change takes effect
+    /// immediately; only answers to clients wait for the save.
     pub(super) fn follow_roster(&mut self, time: Time) {
         if self.gossip.parts.trust.is_changed()
             && let Some(members) = self
@@ -98,12 +103,12 @@ impl Node {
 
             let mut is_incomplete = self.gossip.parts.policy.set_credentials(time, credentials);
             if members.is_locked() {
-                let lacks = self.gossip.addresses(time, |addresses, out| {
+                let is_missing_delegations = self.gossip.addresses(time, |addresses, out| {
                     addresses
                         .allocator_mut()
                         .set_members(out, Arc::clone(&members))
                 });
-                is_incomplete |= lacks == Some(true);
+                is_incomplete |= is_missing_delegations == Some(true);
                 is_incomplete |= self.gossip.names(time, |names, out| {
                     names.channel().set_members(out, Arc::clone(&members))
                 }) == Some(true);
@@ -111,7 +116,8 @@ impl Node {
                 if let Some(networks) = &mut self.gossip.parts.networks {
                     networks.set_members(time.now, members);
                 }
-                // The first table of allowed addresses must have the external networks.
+                // Update the networks now, because the first table of allowed addresses must
+                // include those outside the allocation range.
                 self.output_networks();
             }
 
@@ -152,8 +158,8 @@ impl Node {
         Arc::new(sources.derive())
     }
 
-    /// Returns what each host may do, or before the lock what it may do afterwards; `None` without
-    /// host keys.
+    /// Returns the names and addresses that each host may use; `None` without host keys. While the
+    /// cluster still accepts a password, these are the rules that will apply after `weave lock`.
     pub(super) fn authority(&self) -> Option<NameAuthority> {
         let members = Arc::clone(self.gossip.parts.trust.members()?);
         let in_force = self.allowed.clone().flatten();
@@ -161,7 +167,7 @@ impl Node {
         Some(NameAuthority { members, allowed })
     }
 
-    /// Checks that the lock would cut off no address and no name.
+    /// Checks that every address and name in use would still be allowed after `weave lock`.
     pub(super) fn check_grants_for_lock(&self) -> Result<(), String> {
         let Some(authority) = self
             .authority()
@@ -205,7 +211,8 @@ impl Node {
             return;
         }
 
-        // Later changes are compared with the layout from which this table is derived.
+        // Record the allocator's current layout, so that later changes are compared with the one
+        // that this table is based on.
         self.check_layout();
         self.is_allowed_stale = false;
 
@@ -299,7 +306,9 @@ impl Node {
         &mut self,
         time: Time,
         conn: ConnId,
-        (key, token, host): (PublicKey, Fingerprint, Applicant),
+        key: PublicKey,
+        token: Fingerprint,
+        host: Applicant,
     ) {
         let owners = self.allocator().map(|allocator| allocator.ring().owners());
         let trust = &mut self.gossip.parts.trust;
@@ -347,8 +356,10 @@ impl Node {
                     NodeOutput::Answer(id, Err(RequestError::Internal(why)))
                 }
                 (CredentialsWaiter::Applicant(conn), _) => {
-                    let ours = if failure.is_none() { self.gossip.parts.trust.credentials() } else { None };
-                    let roster = ours.map(|ours| ours.roster.clone().into()).ok_or(AdmissionRefusal::NotSaved);
+let trust = &self.gossip.parts.trust;
+let ours = trust.credentials().filter(|_| failure.is_none());
+let roster = ours.map(|ours| ours.roster.clone().into());
+let roster = roster.ok_or(AdmissionRefusal::NotSaved);
                     NodeOutput::Connection(ConnectionCommand::Joined(conn, roster))
                 }
             });
@@ -385,10 +396,11 @@ impl Node {
         }
     }
 
-    /// Returns whether this host takes over the addresses of revoked hosts. The admin with the
-    /// lowest name does, but only while all other hosts are reachable: one that is not may still
-    /// get addresses from a revoked host. Some ephemeral host may be absent at any time, so each of
-    /// these need only have been reachable once.
+    /// Returns whether this host should take over the addresses of revoked hosts. That is the job
+    /// of the reachable admin with the lowest name. It waits until all other hosts are reachable,
+    /// because a host that has not heard of the revocation could still get addresses from a revoked
+    /// host. Ephemeral hosts come and go, so each need only have been reachable once since the
+    /// revocation.
     fn is_heir(&self, owners: &BTreeSet<PeerName>) -> bool {
         let roster = self.gossip.parts.trust.locked();
         let members = roster.map(|roster| roster.names()).unwrap_or_default();

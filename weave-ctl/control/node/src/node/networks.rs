@@ -8,7 +8,7 @@ use weave_types::network::Networks;
 use super::Node;
 use crate::{InvalidValue, NodeOutput, Reply, RequestError, RequestId, SavedNodeState, Time};
 
-/// Beginning of the keys of saved records. The peer name follows.
+/// Prefix of the store keys for saved records. The rest of the key is the peer name.
 const PREFIX: &str = "network-record/";
 
 /// Creates the registry of a host; `None` if address allocation is disabled.
@@ -60,8 +60,8 @@ impl Node {
         }
     }
 
-    /// Returns when [`Self::poll_networks`] is due. Until the start is complete, the attached
-    /// containers are unknown.
+    /// Returns when [`Self::poll_networks`] is due; `None` during startup, while the attached
+    /// containers are still unknown.
     pub(super) fn networks_deadline(&self) -> Option<weave_types::Now> {
         if !matches!(self.stage, super::NodeStage::Running) {
             return None;
@@ -114,8 +114,8 @@ impl Node {
             && (has_joined || allocator.has_ring() || registry.has_requests())
     }
 
-    /// Outputs the changes of the registry. The table goes before the answers, so that their
-    /// clients find it changed.
+    /// Outputs the changes of the registry. The table is output before the answers, so that a
+    /// client that gets an answer also sees the updated table.
     pub(super) fn output_networks(&mut self) {
         let parts = &mut self.gossip.parts;
         let Some((registry, addresses)) = parts.networks.as_mut().zip(parts.addresses.as_mut())

@@ -1,11 +1,17 @@
 //! Passes the outputs of the mesh and of the paths to the other parts.
 
+use std::net::SocketAddr;
+
+use weave_mesh::ConnId;
 use weave_mesh::core::{self as mesh};
+use weave_mesh::handshake::PeerFeatures;
 use weave_mesh::message::MeshMessage;
 use weave_mesh::pruning::NOT_NEEDED;
 use weave_paths::{KernelCommand, NewConnection, PathCommand, PathOutput, SleeveCommand};
+use weave_types::name::ShortId;
 
 use super::{Node, NodeStage};
+use crate::links::OverlayParameters;
 use crate::node::indirect::NoticeTrigger;
 use crate::{ConnectionCommand, NodeOutput, Time};
 
@@ -55,20 +61,7 @@ impl Node {
 
     fn on_mesh_output(&mut self, time: Time, output: mesh::MeshOutput) {
         match output {
-            mesh::MeshOutput::Dial { target } => {
-                let names = self
-                    .gossip
-                    .mesh
-                    .direct_at(target)
-                    .map(str::to_owned)
-                    .collect();
-                let effort = self.gossip.mesh.dial_effort(target);
-                self.connection(ConnectionCommand::Dial {
-                    target,
-                    names,
-                    effort,
-                });
-            }
+            mesh::MeshOutput::Dial { target } => self.dial(target),
             mesh::MeshOutput::Resolve { name } => self.connection(ConnectionCommand::Resolve(name)),
             mesh::MeshOutput::DialUdp { target } => {
                 self.connection(ConnectionCommand::DialUdp { target })
@@ -81,27 +74,7 @@ impl Node {
                 conn_uid,
                 features,
                 outbound,
-            } => {
-                let Some((local, remote, key)) = self.links.start(conn) else {
-                    return;
-                };
-
-                self.connection(ConnectionCommand::Start(conn));
-                let new = NewConnection {
-                    conn,
-                    conn_uid,
-                    features: &features,
-                    outbound,
-                    local,
-                    remote,
-                    key,
-                    is_over_udp: self.gossip.mesh.is_over_udp(conn),
-                };
-                self.paths.add(time.now, &self.gossip.mesh, new);
-
-                self.prove_password(time, conn);
-                self.prove_key(time, conn);
-            }
+            } => self.start_connection(time, conn, conn_uid, &features, outbound),
             mesh::MeshOutput::SendAndClose { conn, body } => {
                 self.connection(ConnectionCommand::SendAndClose(conn, body))
             }
@@ -127,48 +100,101 @@ impl Node {
             } => self
                 .paths
                 .on_control(time.now, &self.gossip.mesh, conn, (index, tag), &data),
-            mesh::MeshOutput::RoutesChanged => {
-                self.paths.topology_changed();
-                self.gossip.parts.policy.topology_changed();
-                if let Some(networks) = &mut self.gossip.parts.networks {
-                    networks.topology_changed(time.now);
-                }
-                self.gossip.parts.multicast.topology_changed();
-
-                let reachable = self
-                    .gossip
-                    .mesh
-                    .unicast_routes()
-                    .map(|(peer, _)| peer)
-                    .collect();
-                self.gossip
-                    .names(time, |names, out| names.set_reachable(out, reachable));
-
-                self.announce_known_peers();
-                self.give_notice(time, NoticeTrigger::Event);
-            }
+            mesh::MeshOutput::RoutesChanged => self.on_routes_changed(time),
             mesh::MeshOutput::WantedChanged => self.paths.topology_changed(),
             mesh::MeshOutput::ShortIdsChanged => {
                 self.paths.topology_changed();
                 self.gossip.parts.multicast.topology_changed();
             }
-            mesh::MeshOutput::OwnShortIdChanged(id) => {
-                tracing::info!(short_id = id.get(), "this host has a new short ID");
-                self.out.push(NodeOutput::Path(PathCommand::Kernel(
-                    KernelCommand::ShortId(id),
-                )));
-                self.paths.topology_changed();
-
-                self.identity.short_id = Some(id.get());
-                if matches!(self.stage, NodeStage::Starting { .. } | NodeStage::Running) {
-                    self.saving.update([self.identity.update()]);
-                }
-                self.publish_handshake_config();
-            }
+            mesh::MeshOutput::OwnShortIdChanged(id) => self.on_own_short_id_changed(id),
             mesh::MeshOutput::NameTaken(why) => self.take_new_name(time, &why),
             mesh::MeshOutput::PeerRemoved(peer) => self.out.push(NodeOutput::Path(
                 PathCommand::Sleeve(SleeveCommand::ForgetPeer(peer)),
             )),
         }
+    }
+
+    /// Asks the daemon to dial `target` over TCP.
+    fn dial(&mut self, target: SocketAddr) {
+        let names = self
+            .gossip
+            .mesh
+            .direct_at(target)
+            .map(str::to_owned)
+            .collect();
+        let effort = self.gossip.mesh.dial_effort(target);
+        self.connection(ConnectionCommand::Dial {
+            target,
+            names,
+            effort,
+        });
+    }
+
+    /// Starts the I/O and the overlays of a connection that the mesh has admitted, and sends this
+    /// host's proofs.
+    fn start_connection(
+        &mut self,
+        time: Time,
+        conn: ConnId,
+        conn_uid: u64,
+        features: &PeerFeatures,
+        outbound: bool,
+    ) {
+        let Some(OverlayParameters { local, remote, key }) = self.links.start(conn) else {
+            return;
+        };
+
+        self.connection(ConnectionCommand::Start(conn));
+        let new = NewConnection {
+            conn,
+            conn_uid,
+            features,
+            outbound,
+            local,
+            remote,
+            key,
+            is_over_udp: self.gossip.mesh.is_over_udp(conn),
+        };
+        self.paths.add(time.now, &self.gossip.mesh, new);
+
+        self.prove_password(time, conn);
+        self.prove_key(time, conn);
+    }
+
+    /// Notifies all parts that depend on the routes.
+    fn on_routes_changed(&mut self, time: Time) {
+        self.paths.topology_changed();
+        self.gossip.parts.policy.topology_changed();
+        if let Some(networks) = &mut self.gossip.parts.networks {
+            networks.topology_changed(time.now);
+        }
+        self.gossip.parts.multicast.topology_changed();
+
+        let reachable = self
+            .gossip
+            .mesh
+            .unicast_routes()
+            .map(|(peer, _)| peer)
+            .collect();
+        self.gossip
+            .names(time, |names, out| names.set_reachable(out, reachable));
+
+        self.announce_known_peers();
+        self.give_notice(time, NoticeTrigger::Event);
+    }
+
+    /// Passes this host's new short ID to the kernel and to future handshakes, and saves it.
+    fn on_own_short_id_changed(&mut self, id: ShortId) {
+        tracing::info!(short_id = id.get(), "this host has a new short ID");
+        self.out.push(NodeOutput::Path(PathCommand::Kernel(
+            KernelCommand::ShortId(id),
+        )));
+        self.paths.topology_changed();
+
+        self.identity.short_id = Some(id.get());
+        if matches!(self.stage, NodeStage::Starting { .. } | NodeStage::Running) {
+            self.saving.update([self.identity.update()]);
+        }
+        self.publish_handshake_config();
     }
 }

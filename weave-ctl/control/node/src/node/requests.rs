@@ -3,11 +3,11 @@
 //! `Node::execute` dispatches each request and returns when it may be answered: at once, after the
 //! changes that it depends on are saved, or whenever the part that has taken it over answers.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use weave_api_types::v1::cluster::PasswordProgress;
 use weave_ipam::allocator::Allocator;
-use weave_ipam::operations::{EXPOSE, IpamError, MAX_PENDING};
+use weave_ipam::operations::{AddressPreference, EXPOSE, IpamError, MAX_PENDING};
 use weave_ipam::takeover_channel::TakeoverMessage;
 use weave_ipam::{IfReachable, OwnerKind};
 use weave_mesh::channel::ChannelContext;
@@ -20,10 +20,13 @@ use weave_types::connection::ConnectionError;
 
 use super::{Node, NodeStage};
 use crate::addresses::{AnswerTiming, HostAllocator};
+use crate::names::NewName;
 use crate::passwords::REVOKED;
 use crate::report::ReportSources;
 use crate::saving::{AfterSaveAction, TargetChange};
-use crate::{NodeOutput, NodeRequest, Reply, RequestError, RequestId, Save, Time};
+use crate::{
+    NodeOutput, NodeRequest, Reply, ReportDetail, RequestError, RequestId, Save, Time, TrustRequest,
+};
 
 /// Time at which a request is answered.
 enum ReplyTiming {
@@ -32,8 +35,18 @@ enum ReplyTiming {
     AddressesSaved(Result<Reply, RequestError>),
     /// After all other changes so far are saved.
     Updated,
-    /// A part answers.
+    /// The part that has taken over the request answers it later.
     Later,
+}
+
+/// Parameters of [`NodeRequest::Allocate`].
+struct AllocationRequest {
+    owner: OwnerId,
+    subnet: Option<Cidr>,
+    preference: AddressPreference,
+    is_container: bool,
+    /// Whether the address may be returned before it is saved.
+    early: bool,
 }
 
 impl Node {
@@ -85,38 +98,18 @@ impl Node {
             NodeRequest::Allocate {
                 owner,
                 subnet,
-                mut preference,
+                preference,
                 is_container,
                 early,
             } => {
-                if let Some((subnet, addresses)) = subnet.zip(self.config.addresses.as_ref()) {
-                    check_allocation(&self.networks(), addresses.range, subnet)
-                        .map_err(RequestError::bad)?;
-                    let gateway = self
-                        .networks()
-                        .at(subnet.ip())
-                        .and_then(|entry| entry.network.gateway);
-                    preference.excluded.extend(gateway);
-                }
-
-                let timing = if early {
-                    AnswerTiming::BeforeSave
-                } else {
-                    AnswerTiming::AfterSave
+                let request = AllocationRequest {
+                    owner,
+                    subnet,
+                    preference,
+                    is_container,
+                    early,
                 };
-                let kind = if is_container {
-                    OwnerKind::Container
-                } else {
-                    OwnerKind::Other
-                };
-                if owner == EXPOSE {
-                    preference.last = self.gossip.parts.policy.unfit_for_bridge();
-                }
-
-                self.ask_allocator(time, id, timing, |allocator, out| {
-                    let subnet = subnet.unwrap_or(allocator.default_subnet());
-                    allocator.allocate_preferring(out, id, &owner, (subnet, preference), kind);
-                })
+                self.allocate(time, id, request)
             }
             NodeRequest::Confirm { owner, cidr } => self.use_allocator(time, |allocator, _| {
                 let is_owned = allocator.has_address(&owner, cidr.addr);
@@ -139,16 +132,7 @@ impl Node {
             NodeRequest::AddressesOf(owner) => {
                 Ok(ReplyTiming::Now(self.addresses_of(&owner).into()))
             }
-            NodeRequest::ReleaseOwned { owner, addr } => {
-                let owned = self.addresses_of(&owner).into_iter().map(|cidr| cidr.addr);
-                for addr in owned.filter(|owned| addr.is_none_or(|only| only == *owned)) {
-                    let when = self.release_addresses(time, &owner, Some(addr))?;
-                    if matches!(when, ReplyTiming::AddressesSaved(Err(_))) {
-                        return Ok(when);
-                    }
-                }
-                Ok(ReplyTiming::AddressesSaved(Ok(().into())))
-            }
+            NodeRequest::ReleaseOwned { owner, addr } => self.release_if_owned(time, &owner, addr),
             NodeRequest::Owners => self.use_allocator(time, |allocator, _| Ok(allocator.owned())),
             NodeRequest::Release { owner, addr } => self.release_addresses(time, &owner, addr),
             NodeRequest::TakeFree(cidr) => {
@@ -192,15 +176,7 @@ impl Node {
                     own.ok_or_else(|| RequestError::bad("this host is not a Kubernetes node"))?;
                 Ok(ReplyTiming::Now(own.into()))
             }
-            NodeRequest::Trust(request) => {
-                if matches!(request, crate::TrustRequest::Lock { force: false }) {
-                    self.check_grants_for_lock().map_err(RequestError::bad)?;
-                }
-                let (trust, around) = self.gossip.trust_with_surroundings(time);
-                let reply = trust.execute(&around, request).map_err(RequestError::bad)?;
-                self.answer_when_saved(id, reply);
-                Ok(ReplyTiming::Later)
-            }
+            NodeRequest::Trust(request) => self.execute_trust_request(time, id, request),
             NodeRequest::Confirmations(key) => {
                 let unconfirmed = self
                     .gossip
@@ -215,55 +191,21 @@ impl Node {
                 ))
             }
             NodeRequest::ChangePassword(new) => self.change_password(time, id, new),
-            NodeRequest::FinishPassword { force } => {
-                let (finished, revoked) = self.keyring.finish(force)?;
-                for conn in revoked {
-                    self.close(time, conn, ConnectionError::other(REVOKED));
-                }
-                Ok(self.save_passwords(id, finished.into()))
-            }
+            NodeRequest::FinishPassword { force } => self.finish_password_change(time, id, force),
             NodeRequest::AddName {
                 owner,
                 scope,
                 addr,
                 name,
                 unless_removed,
-            } => {
-                self.saving.check()?;
-                let scope = scope.or_else(|| {
-                    if owner.starts_with("weave:") {
-                        return None;
-                    }
-                    let workload = self.gossip.parts.policy.ports().workload_at(addr);
-                    workload.map(|workload| NameScope::of(&workload.namespace))
-                });
-                let scope = scope.unwrap_or_default();
-
-                let parts = &self.gossip.parts;
-                let network = self.networks().at(addr).map(|entry| entry.network.clone());
-                let container = parts.policy.ports().workload_at(addr).cloned();
-                let added = self.gossip.names(time, |names, out| {
-                    let tags = names.tags(&name, network, container.as_ref());
-                    names.add(out, (&owner, &scope, tags), (addr, &name), unless_removed)
-                });
-                added.transpose().map(|_| ReplyTiming::Updated)
-            }
+            } => self.add_name(time, &owner, scope, addr, &name, unless_removed),
             NodeRequest::RemoveNames(filter) => {
                 self.saving.check()?;
                 self.gossip
                     .names(time, |names, out| names.remove(out, &filter));
                 Ok(ReplyTiming::Updated)
             }
-            NodeRequest::Names => {
-                let all = self
-                    .gossip
-                    .parts
-                    .names
-                    .iter()
-                    .flat_map(|table| table.names().names())
-                    .map(|(id, state)| (id.clone(), state));
-                Ok(ReplyTiming::Now(Reply::Names(all.collect())))
-            }
+            NodeRequest::Names => Ok(ReplyTiming::Now(self.list_names())),
             NodeRequest::Policy(request) => {
                 let (policy, context) = self.gossip.policy(time);
                 let reply = policy.request(&context, id, request)?;
@@ -283,22 +225,170 @@ impl Node {
                 Ok(ReplyTiming::Later)
             }
             NodeRequest::Started => Ok(ReplyTiming::Now(().into())),
-            NodeRequest::Report(detail) => {
-                let sources = ReportSources {
-                    lease_left: self.lease_left(time),
-                    restore: self.restore_progress(),
-                    time,
-                    config: &self.config,
-                    identity: &self.identity,
-                    paths: &self.paths,
-                    keyring: &self.keyring,
-                    authority: self.authority(),
-                    unsaved: self.saving.failure(),
-                };
-                let report = sources.report(&mut self.gossip, detail);
-                Ok(ReplyTiming::Now(Box::new(report).into()))
+            NodeRequest::Report(detail) => Ok(ReplyTiming::Now(self.build_report(time, detail))),
+        }
+    }
+
+    /// Asks the allocator for an address, excluding the gateway of the subnet's network.
+    fn allocate(
+        &mut self,
+        time: Time,
+        id: RequestId,
+        request: AllocationRequest,
+    ) -> Result<ReplyTiming, RequestError> {
+        let AllocationRequest {
+            owner,
+            subnet,
+            mut preference,
+            is_container,
+            early,
+        } = request;
+
+        if let Some((subnet, addresses)) = subnet.zip(self.config.addresses.as_ref()) {
+            check_allocation(&self.networks(), addresses.range, subnet)
+                .map_err(RequestError::bad)?;
+            let gateway = self
+                .networks()
+                .at(subnet.ip())
+                .and_then(|entry| entry.network.gateway);
+            preference.excluded.extend(gateway);
+        }
+        if owner == EXPOSE {
+            preference.last = self.gossip.parts.policy.unfit_for_bridge();
+        }
+
+        let timing = if early {
+            AnswerTiming::BeforeSave
+        } else {
+            AnswerTiming::AfterSave
+        };
+        let kind = if is_container {
+            OwnerKind::Container
+        } else {
+            OwnerKind::Other
+        };
+        self.ask_allocator(time, id, timing, |allocator, out| {
+            let subnet = subnet.unwrap_or(allocator.default_subnet());
+            allocator.allocate_preferring(out, id, &owner, (subnet, preference), kind);
+        })
+    }
+
+    /// Releases `addr`, or all addresses of `owner`. Succeeds without a change if `owner` has no
+    /// such address.
+    fn release_if_owned(
+        &mut self,
+        time: Time,
+        owner: &str,
+        addr: Option<Address>,
+    ) -> Result<ReplyTiming, RequestError> {
+        let owned = self.addresses_of(owner).into_iter().map(|cidr| cidr.addr);
+        for addr in owned.filter(|owned| addr.is_none_or(|only| only == *owned)) {
+            let when = self.release_addresses(time, owner, Some(addr))?;
+            if matches!(when, ReplyTiming::AddressesSaved(Err(_))) {
+                return Ok(when);
             }
         }
+
+        Ok(ReplyTiming::AddressesSaved(Ok(().into())))
+    }
+
+    /// Executes a request about host keys or the roster. The answer is sent once the credentials
+    /// are saved.
+    fn execute_trust_request(
+        &mut self,
+        time: Time,
+        id: RequestId,
+        request: TrustRequest,
+    ) -> Result<ReplyTiming, RequestError> {
+        if matches!(request, TrustRequest::Lock { force: false }) {
+            self.check_grants_for_lock().map_err(RequestError::bad)?;
+        }
+
+        let (trust, around) = self.gossip.trust_with_surroundings(time);
+        let reply = trust.execute(&around, request).map_err(RequestError::bad)?;
+        self.answer_when_saved(id, reply);
+        Ok(ReplyTiming::Later)
+    }
+
+    /// Stops accepting the previous password, and closes the connections of neighbours that still
+    /// use it.
+    fn finish_password_change(
+        &mut self,
+        time: Time,
+        id: RequestId,
+        force: bool,
+    ) -> Result<ReplyTiming, RequestError> {
+        let (finished, revoked) = self.keyring.finish(force)?;
+        for conn in revoked {
+            self.close(time, conn, ConnectionError::other(REVOKED));
+        }
+
+        Ok(self.save_passwords(id, finished.into()))
+    }
+
+    /// Registers a DNS name for `addr`. Without a `scope`, the name goes into the project of the
+    /// container at that address.
+    fn add_name(
+        &mut self,
+        time: Time,
+        owner: &str,
+        scope: Option<NameScope>,
+        addr: IpAddr,
+        name: &str,
+        unless_removed: bool,
+    ) -> Result<ReplyTiming, RequestError> {
+        self.saving.check()?;
+        let scope = scope.or_else(|| {
+            if owner.starts_with("weave:") {
+                return None;
+            }
+            let workload = self.gossip.parts.policy.ports().workload_at(addr);
+            workload.map(|workload| NameScope::of(&workload.namespace))
+        });
+        let scope = scope.unwrap_or_default();
+
+        let parts = &self.gossip.parts;
+        let network = self.networks().at(addr).map(|entry| entry.network.clone());
+        let container = parts.policy.ports().workload_at(addr).cloned();
+        let added = self.gossip.names(time, |names, out| {
+            let tags = names.tags(name, network, container.as_ref());
+            let new = NewName {
+                owner,
+                scope: &scope,
+                tags,
+                addr,
+                name,
+            };
+            names.add(out, new, unless_removed)
+        });
+        added.transpose().map(|_| ReplyTiming::Updated)
+    }
+
+    /// Returns the DNS entries of the whole cluster; none if WeaveDNS is disabled.
+    fn list_names(&self) -> Reply {
+        let tables = self.gossip.parts.names.iter();
+        let all = tables
+            .flat_map(|table| table.names().names())
+            .map(|(id, state)| (id.clone(), state));
+        Reply::Names(all.collect())
+    }
+
+    /// Collects the status of all parts, for `weave report`.
+    fn build_report(&mut self, time: Time, detail: ReportDetail) -> Reply {
+        let sources = ReportSources {
+            lease_left: self.lease_left(time),
+            restore: self.restore_progress(),
+            time,
+            config: &self.config,
+            identity: &self.identity,
+            paths: &self.paths,
+            keyring: &self.keyring,
+            authority: self.authority(),
+            unsaved: self.saving.failure(),
+        };
+
+        let report = sources.report(&mut self.gossip, detail);
+        Reply::Report(Box::new(report))
     }
 
     fn addresses_of(&self, owner: &str) -> Vec<Cidr> {
@@ -328,8 +418,8 @@ impl Node {
         Ok(ReplyTiming::Later)
     }
 
-    /// Executes a request whose result is known at once, but may rest on changes that are not saved
-    /// yet.
+    /// Executes a request whose result is known immediately. The answer still waits for the next
+    /// save, because the result may depend on unsaved changes.
     fn use_allocator<T: Into<Reply>>(
         &mut self,
         time: Time,
@@ -342,7 +432,8 @@ impl Node {
         ))
     }
 
-    /// Releases addresses with the names at them, which must not resolve to the next owner.
+    /// Releases addresses, and removes their DNS names so that these don't resolve to the next
+    /// container to get the address.
     fn release_addresses(
         &mut self,
         time: Time,
@@ -376,7 +467,8 @@ impl Node {
     }
 
     fn depart(&mut self, time: Time) -> Result<ReplyTiming, RequestError> {
-        // A broadcast waits while the routes change, and the daemon may have stopped by then.
+        // Tell each peer by unicast. A broadcast is delayed while the routes change, and the daemon
+        // may have stopped by then.
         let peer = self.identity.name;
         let peers = self.mesh().membership(time.now).peers;
         for other in peers.into_iter().filter(|other| *other != peer) {
@@ -416,7 +508,7 @@ impl Node {
             .peers()
             .any(|known| known.nickname == peer || known.name.to_string() == peer);
         if !is_known {
-            // Stops dialling the peer, even if it has no address space to take over.
+            // Stop dialling the peer, even if it has no address space to take over.
             self.gossip.mesh.mark_left(peer);
         }
 

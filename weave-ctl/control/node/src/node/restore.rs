@@ -1,13 +1,15 @@
-//! The hold on a host that was restored from a backup (control.md 8.8). Such a host may trust keys
-//! that are revoked, and own addresses that it has given away. Gossip corrects both; this module
-//! decides when that has happened.
+//! Catching up after a restore from a backup (control.md 8.8). A restored host may trust keys that
+//! have been revoked, and own addresses that it has given away. It therefore stays *on hold* until
+//! gossip has corrected both. This module decides when that has happened, by comparing hashes of
+//! the roster and the ring with the other hosts.
 //!
 //! # Invariants
-//! - A host on hold is like an ephemeral one without a lease: it allocates nothing, and its
-//!   containers are disconnected.
-//! - It admits no host, confirms no record of another admin, and vouches for no other restored
-//!   host.
-//! - No single host can end the hold, because that host may be a revoked one.
+//! - A host on hold allocates nothing, and its containers are disconnected, like an ephemeral host
+//!   without a lease.
+//! - A host on hold admits no host, confirms no record of another admin, and does not answer other
+//!   restored hosts.
+//! - The agreement of a single other host never ends the hold, because that host may have been
+//!   revoked.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,17 +30,20 @@ use crate::{NodeRequest, RequestError, Time, TrustRequest};
 pub(crate) const CHANNEL: &str = "weave-restore";
 /// Maximum length of a message, in bytes.
 pub(super) const MAX_MESSAGE: usize = 1024;
-/// Interval at which the hosts that have not agreed are asked.
+/// Interval at which a restored host asks again those hosts whose state has not matched its own
+/// yet.
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
-/// Number of the backup's hosts that must agree for the hold to end without the user.
+/// Number of hosts from the backup whose state must match before a restored host resumes without
+/// the user's confirmation.
 const MIN_WITNESSES: usize = 2;
 
-/// State of a restored host. It is saved until the hold ends. The default has no witnesses, so only
-/// the user can end it.
+/// State of a restored host that has not caught up yet. It stays in the store until the host
+/// resumes. The default value lists no hosts that could confirm the state, so only the user can end
+/// the wait.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct RestoreHold {
-    /// Hosts in the backup. Later ones are no witnesses, as a revoked admin could have admitted
-    /// them.
+    /// Hosts listed in the backup. Only these count as witnesses, because hosts added later could
+    /// have been admitted by a revoked admin.
     hosts: BTreeSet<PeerName>,
     #[serde(skip)]
     agreed: BTreeSet<PeerName>,
@@ -47,10 +52,11 @@ pub struct RestoreHold {
 }
 
 impl RestoreHold {
-    /// Key under which the hold is saved.
+    /// Key of this state in the store.
     pub const KEY: &str = "restore";
 
-    /// Returns the value that puts a host on hold whose backup lists these hosts.
+    /// Returns the value to store under [`Self::KEY`] after restoring a backup that lists these
+    /// `hosts`.
     #[must_use]
     pub fn value(hosts: BTreeSet<PeerName>) -> Value {
         json!(Self {
@@ -78,7 +84,8 @@ enum RestoreMessage {
 }
 
 impl Node {
-    /// Answers restored hosts, and ends this host's own hold once the others agree with it.
+    /// Answers the questions of restored hosts. If this host is itself restored, asks the others
+    /// for their state, and resumes once they agree with it.
     pub(super) fn serve_restores(&mut self, time: Time) {
         for (from, payload) in std::mem::take(&mut self.gossip.parts.restores.received) {
             if let Ok(message) = serde_json::from_slice(&payload) {
@@ -149,8 +156,8 @@ impl Node {
         hash(&bytes)
     }
 
-    /// Returns the hosts that may know what this one has forgotten: those that have agreed, and the
-    /// rest.
+    /// Returns the hosts that may know of changes made since the backup, as two sets: those whose
+    /// state matches this host's, and those still awaited.
     fn agreed_and_awaited(&self) -> (BTreeSet<PeerName>, BTreeSet<PeerName>) {
         let Some(hold) = &self.hold else {
             return Default::default();
@@ -179,7 +186,8 @@ impl Node {
             .flat_map(|hold| hold.hosts.intersection(&agreed));
 
         let trust = &self.gossip.parts.trust;
-        // A crash must not leave the old state on the disk without the hold.
+        // Resume only once the corrected state is saved. Otherwise a crash could leave the outdated
+        // state on disk, with nothing to mark it as restored.
         let is_roster_saved = trust.credentials().is_none() || trust.is_on_disk;
         let is_saved = is_roster_saved && self.saving.is_idle() && self.saving.failure().is_none();
         let is_running = matches!(self.stage, NodeStage::Running) && trust.exclusion().is_none();
@@ -194,7 +202,7 @@ impl Node {
         self.gossip.with_allocator(time, Allocator::end_hold);
     }
 
-    /// Ends the hold on the user's word.
+    /// Lets a restored host resume because the user has confirmed that its state is current.
     pub(super) fn confirm_restore(&mut self, time: Time, force: bool) -> Result<(), RequestError> {
         let Some(progress) = self.restore_progress() else {
             return Ok(());
@@ -212,8 +220,8 @@ impl Node {
         Ok(())
     }
 
-    /// Refuses a request with which a host on hold would change the cluster from outdated
-    /// knowledge.
+    /// Refuses requests that would change the cluster while this host has not caught up after a
+    /// restore.
     pub(super) fn check_hold(&self, request: &NodeRequest) -> Result<(), RequestError> {
         let needs_current_state = match request {
             NodeRequest::Trust(request) => matches!(
@@ -230,7 +238,8 @@ impl Node {
         }
     }
 
-    /// Returns what a restored host waits for; `None` unless it is on hold.
+    /// Returns which hosts a restored host is still waiting for; `None` if no restore is in
+    /// progress.
     #[must_use]
     pub fn restore_progress(&self) -> Option<RestoreProgress> {
         self.hold.as_ref()?;

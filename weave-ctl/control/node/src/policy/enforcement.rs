@@ -1,4 +1,8 @@
-//! Snapshots of policies and containers, and their way into the kernel.
+//! Builds snapshots of policies and containers, and asks the kernel to enforce them.
+//!
+//! A `World` is a snapshot of everything that verdicts depend on. The node outputs it inside a
+//! `PolicySnapshot`, and tracks the result in an `EnforcementAttempt`. Once an attempt has
+//! finished, the hosts that are waiting for it receive their receipts.
 
 use std::sync::Arc;
 
@@ -15,8 +19,8 @@ use super::{
 use crate::NodeOutput;
 
 impl Policy {
-    /// Returns the documents from hosts. In Kubernetes they are ignored, because they would bypass
-    /// its access control.
+    /// Returns the documents that hosts have published through gossip. In Kubernetes there are
+    /// none, because such documents would bypass the API server's access control.
     fn published(&self) -> impl Iterator<Item = &Arc<Document>> {
         let all = if self.is_kubernetes {
             None
@@ -44,8 +48,8 @@ impl Policy {
         self.has_policies() || local.any(|workload| workload.egress.is_some())
     }
 
-    /// Returns whether the sources have delivered documents and labels. Until then the kernel keeps
-    /// the rules that it has.
+    /// Returns whether the policy directory, the API server and the other hosts have delivered
+    /// their initial documents and labels. Until then, the kernel keeps its current rules.
     pub(super) fn knows_sources(&mut self, context: &PolicyContext<'_>) -> bool {
         if self.directory.is_none()
             || !self.ports.is_scanned()
@@ -86,8 +90,8 @@ impl Policy {
         world.documents.extend(self.published().cloned());
 
         let settled = cluster.fill(&mut world);
-        // A node reports a new pod before the API server does, but its report is ignored where it
-        // contradicts the API server.
+        // A node gossips a new pod before the API server reports it, so use the gossiped pods too.
+        // Skip those that contradict the API server.
         let remote = self
             .members
             .remote_containers(context, records, |endpoint| {
@@ -129,8 +133,8 @@ impl Policy {
         self.add_secondary_ports(&mut world);
         members::add_published_ports(context, records, &mut world);
 
-        // A container must not escape its rules by losing its labels, or the interface that has
-        // them.
+        // Note whether a restricted container has lost its labels, or the interface that carried
+        // them. It must not escape its rules that way.
         let primary = self.ports.iter().map(|(_, port)| &port.info);
         let mut all = primary.chain(self.others.ports.values().map(|(info, _)| info));
         world.has_lost_labels = all.any(|info| {
@@ -144,7 +148,8 @@ impl Policy {
         world.finish()
     }
 
-    /// Has the current revision written to the kernel.
+    /// Starts enforcing the current revision. The attempt finishes at once if there is nothing to
+    /// write to the kernel.
     pub(super) fn enforce(&mut self, context: &PolicyContext<'_>, out: &mut Vec<NodeOutput>) {
         let mut attempt = EnforcementAttempt {
             revision: self.revision,
@@ -196,7 +201,7 @@ impl Policy {
         self.confirm(receipts);
     }
 
-    /// Queues receipts for records that the latest attempt covers.
+    /// Queues receipts that tell other hosts whether the latest attempt has enforced their records.
     pub(super) fn confirm(&mut self, mut receipts: PolicyReceipts) {
         if !receipts.is_empty() {
             receipts.retain_claims(|claim| self.last.world.agrees_with(claim));

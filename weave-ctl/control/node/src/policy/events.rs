@@ -16,9 +16,9 @@ use crate::Time;
 /// Event for network policy.
 pub enum PolicyInput {
     Ports(PortChange),
-    /// The interfaces that containers have besides those of weave have changed.
+    /// A container's interfaces on networks other than weave's have changed.
     OtherInterfaces(OtherInterfaces),
-    /// The addresses of this host at which something needs no egress rule have changed.
+    /// The set of host addresses that containers may reach without an egress rule has changed.
     Exemptions(BTreeMap<IpAddr, EgressExemption>),
     /// The policy directory has been read, for the first time or after a change.
     Directory(PolicyDirectory),
@@ -44,10 +44,12 @@ pub enum PortChange {
 /// Content of the policy directory.
 #[derive(Debug, Default)]
 pub struct PolicyDirectory {
-    /// Documents by file, `None` for an invalid file; `None` if the directory cannot be listed.
+    /// Documents by file name, with `None` for an invalid file. The whole field is `None` if the
+    /// directory cannot be listed.
     pub files: Option<BTreeMap<String, Option<Vec<Document>>>>,
     pub problems: Vec<String>,
-    /// Error about a directory that does not exist, which is normal on a host that never had one.
+    /// Error message if the directory does not exist. It is kept apart from `problems`, because
+    /// many hosts never have a policy directory.
     pub missing: Option<String>,
 }
 
@@ -84,12 +86,13 @@ impl EnforcementResult {
 /// Command of network policy for the kernel.
 #[derive(Debug)]
 pub enum PolicyOutput {
-    /// The rules that an earlier daemon has left stand for this state, so that a restart alone
-    /// resets no connection.
+    /// Assumes that the rules which the previous daemon left in the kernel match this snapshot, so
+    /// that a restart alone does not reset any connection.
     Adopt(Box<World>),
-    /// Writes rules. [`PolicyInput::Enforced`] must follow before the next one is output.
+    /// Writes rules to the kernel. The node outputs no further `Enforce` until it has received
+    /// [`PolicyInput::Enforced`].
     Enforce(PolicySnapshot),
-    /// The sources have been read for the first time, and have no policy.
+    /// All policy sources have been read for the first time, and none contains a policy.
     Unused,
     /// Sets the additional source addresses of the containers of this host.
     Sources(FreeSources),
@@ -108,19 +111,21 @@ pub struct PolicySnapshot {
     pub is_first: bool,
 }
 
-/// Knowledge about the container behind a port.
+/// What the caller knows about the container behind a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Labelling {
-    /// Replaces the labels that the port has.
+    /// The container is known. Its labels replace the port's current ones.
     Known(Endpoint),
-    /// The port keeps the labels that it has. Without any, policies block it; the text says why.
+    /// The container is unknown, for the given reason. The port keeps its current labels, and
+    /// policies block it if it has none.
     Unknown(&'static str),
-    /// A port without labels belongs to the pod to which Kubernetes gives one of these addresses.
+    /// Only the container's addresses are known. If the port has no labels yet, it takes those of
+    /// the Kubernetes pod that has one of these addresses.
     PodAt(Vec<IpAddr>),
 }
 
-/// Request about network policy. Unless another reply is named, it is answered with warnings once
-/// all changes so far are enforced, on this host and on the others.
+/// Request about network policy. Unless a variant says otherwise, the reply is a list of warnings,
+/// sent once all hosts enforce all changes so far.
 pub enum PolicyRequest {
     Apply(Vec<Document>),
     Delete(Vec<DocumentId>),
@@ -130,15 +135,16 @@ pub enum PolicyRequest {
     /// Waits until this host enforces the rules of the container behind this port on its secondary
     /// ports.
     AdmitSecondary(u32),
-    /// Prepares addresses for the bridge, whose traffic no quarantine can hold back. The request
-    /// fails unless the hosts concerned confirm that they attribute the addresses to no container.
+    /// Prepares addresses for use by the bridge. The host's own traffic cannot be quarantined, so
+    /// the request fails unless the affected hosts confirm that they no longer attribute the
+    /// addresses to a container.
     TakeForHost(Vec<IpAddr>),
     /// Withdraws the labels of this host's containers, because the host leaves the cluster for
     /// good.
     Leave,
-    /// Only waits.
+    /// Changes nothing, and waits until all earlier changes are enforced.
     Enforced,
-    /// Takes account of a change of the addresses of the bridge.
+    /// Recomputes the rules because the addresses of the bridge have changed.
     EnforceAgain,
     /// Returns a [`PolicyView`].
     View,

@@ -1,10 +1,13 @@
-//! Earlier holders of addresses, and the hosts that may still take the present holder for one of
-//! them (control.md 6.4).
+//! Tracks which containers used each address earlier, and which hosts may still mistake the current
+//! container for one of them (control.md 6.4).
+//!
+//! The container that an address is assigned to is called its holder. `HolderHistory` stores the
+//! earlier holders, and the hosts that have not confirmed the current one yet.
 //!
 //! # Invariants
-//! - Each identity that an address has had is among its `owners`, or all hosts that it concerned
-//!   are among the `unconfirmed` ones, or have confirmed a later holder.
-//! - A holder on this host is recorded no later than it is published.
+//! - Every earlier holder of an address is still listed in `holders`, unless each host that it
+//!   affected is listed in `unconfirmed` or has confirmed a later holder.
+//! - A local container is recorded here before, or at the same time as, it is published.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,24 +22,24 @@ use crate::{InvalidValue, SavedNodeState, Updates};
 
 /// Prefix of the keys in the store.
 const PREFIX: &str = "policy:address:";
-/// Maximum number of addresses, besides those in use on this host.
+/// Maximum number of addresses to remember, in addition to those in use on this host.
 const MAX_ADDRESSES: usize = 4096;
-/// Maximum number of identities of one address.
+/// Maximum number of identities to remember per address.
 const MAX_HOLDERS: usize = 4;
 /// Maximum size of an identity as JSON, in bytes.
 const MAX_IDENTITY: usize = 4096;
 
-/// Container without its name, on which no verdict depends. `None` stands for any container, and
-/// replaces those for which there is no room.
+/// Describes a container, without its name because no verdict depends on that. `None` means "any
+/// container", and replaces identities that are too large or too numerous to store.
 pub(super) type Identity = Option<Workload>;
 
 /// History of one address.
 #[derive(Default, Serialize, Deserialize)]
 struct OwnerHistoryEntry {
     owners: Vec<Identity>,
-    /// Instance of the latest holder on this host.
+    /// Instance number of the latest local container with this address.
     instance: Option<u64>,
-    /// Hosts that have yet to confirm that holder.
+    /// Hosts that have not yet confirmed that the address belongs to that container.
     unconfirmed: BTreeSet<PeerName>,
     /// Time of the latest change, in Unix milliseconds.
     changed_at: u64,
@@ -67,7 +70,7 @@ impl OwnerHistory {
         })
     }
 
-    /// Notes that an address has, or has had, this container.
+    /// Records that `address` is, or was, assigned to this container.
     pub(super) fn remember(&mut self, unix_ms: u64, address: IpAddr, workload: &Workload) {
         let entry = self.entries.entry(address).or_default();
         let new = identity(workload);
@@ -123,8 +126,9 @@ impl OwnerHistory {
         entry.is_some_and(|entry| entry.instance == Some(claim.instance))
     }
 
-    /// Gives an address to a container of this host, or with `None` to the host itself. `concerned`
-    /// are the hosts whose verdicts depend on one of the [`Self::other_owners`].
+    /// Assigns an address to a local container, or to the host itself if `workload` is `None`.
+    /// `concerned` lists the hosts that must confirm the change, because their verdicts depend on
+    /// one of the [`Self::other_holders`].
     pub(super) fn assign(
         &mut self,
         unix_ms: u64,
@@ -146,7 +150,7 @@ impl OwnerHistory {
         entry.flat_map(|entry| entry.unconfirmed.iter().copied())
     }
 
-    /// Returns what each host has yet to confirm.
+    /// Returns the address assignments that each host has not confirmed yet.
     pub(super) fn claims(&self) -> BTreeMap<PeerName, Vec<OwnerClaim>> {
         let mut claims = BTreeMap::<_, Vec<_>>::new();
         for (&address, entry) in &self.entries {
@@ -161,7 +165,8 @@ impl OwnerHistory {
         claims
     }
 
-    /// Handles a host's confirmation. Returns whether it was missing.
+    /// Records that `host` has confirmed `claim`. Returns whether this confirmation was
+    /// outstanding.
     pub(super) fn confirm(&mut self, host: PeerName, claim: OwnerClaim) -> bool {
         let entry = self.entries.get_mut(&claim.address);
         let current = entry.filter(|entry| entry.instance == Some(claim.instance));
@@ -184,8 +189,8 @@ impl OwnerHistory {
         has_changed
     }
 
-    /// Forgets addresses if there are too many: first those that only other hosts have used, last
-    /// those that wait for a confirmation, and never those `in_use`.
+    /// Evicts entries if the history is too large. Addresses that only other hosts have used go
+    /// first, and those awaiting a confirmation go last. Addresses in `in_use` are never evicted.
     pub(super) fn limit(&mut self, in_use: &BTreeSet<IpAddr>) {
         if self.entries.len() <= MAX_ADDRESSES + in_use.len() {
             return;
@@ -201,7 +206,7 @@ impl OwnerHistory {
             })
             .collect();
         ranked.sort_unstable();
-        // The table shrinks to seven eighths of its limit, so that sorting is rarely needed.
+        // Shrink to seven eighths of the limit, so that this sort is rarely needed.
         ranked.truncate(ranked.len() - MAX_ADDRESSES / 8 * 7);
 
         for (_, _, address) in ranked {
@@ -256,6 +261,7 @@ mod tests {
             for namespace in &namespaces {
                 history.remember(0, claim.address, &workload(namespace));
             }
+
             let first = workload(namespaces[0]);
             assert_eq!(history.other_owners(claim.address, Some(&first)), [None]);
         }
@@ -268,6 +274,7 @@ mod tests {
         for address in 1..=2 * MAX_ADDRESSES as u32 {
             history.remember(1, claim(address, 0).address, &workload("other"));
         }
+
         history.limit(&BTreeSet::new());
         assert!(history.entries.len() <= MAX_ADDRESSES);
         assert!(history.is_assigned(claim(0, 1)));

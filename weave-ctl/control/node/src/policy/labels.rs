@@ -36,9 +36,10 @@ impl Policy {
         self.unpublished = unpublished;
     }
 
-    /// Returns the container behind a port as this host's rules have it. Other hosts would take an
-    /// unpublished container for one that no denial selects, so its labels count as unknown here,
-    /// which closes the port.
+    /// Returns the container behind a port, as the local rules should see it.
+    ///
+    /// Returns `None` if policies exist and the container's labels could not be published, which
+    /// closes the port. Otherwise other hosts would apply no deny rule to the container.
     pub(super) fn enforced_owner(&self, ifindex: u32) -> Option<AddressOwner> {
         if self.unpublished.contains(&ifindex) && self.has_policies() {
             return None;
@@ -54,9 +55,9 @@ impl Policy {
         ifindex: u32,
         labelling: Labelling,
     ) {
-        // The latest holder of an address wins. `since` is therefore set later than that of all
-        // earlier holders, even if the clocks of their hosts are ahead. Hosts that are not present
-        // lose anyway.
+        // When two containers claim an address, the one with the later `since` wins. Choose a value
+        // above all earlier claims, even if their hosts' clocks are ahead. Claims of unreachable
+        // hosts can be ignored, because they lose anyway.
         let port = self.ports.get(ifindex);
         let addresses = port.map(ports::LabelledPort::addresses).unwrap_or_default();
         let earlier = self
@@ -98,8 +99,8 @@ impl Policy {
         }
     }
 
-    /// Returns the addresses that this host and the containers of other hosts have been given.
-    /// Those of Weave Net's hosts are known only by their names.
+    /// Returns the addresses assigned to this host itself and to containers on other hosts. Weave
+    /// Net hosts publish no containers, so their addresses are taken from their DNS entries.
     pub(super) fn given_elsewhere(&self, context: &PolicyContext<'_>) -> BTreeSet<IpAddr> {
         let mut given = self.host_addresses.clone();
         if self.has_policies() {

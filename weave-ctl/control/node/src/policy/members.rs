@@ -1,5 +1,8 @@
-//! Standing of the hosts whose records this host has (control.md 6.4). Containers outlive their
-//! host's daemon, so the records of a member count while it is away. Those of a stranger do not.
+//! Decides which hosts' policy records to trust (control.md 6.4).
+//!
+//! `PolicyMembers` gives each host a standing: present, absent, or stranger. Containers keep
+//! running when their host's daemon stops, so the records of an absent member still apply. The
+//! records of a stranger, which this host has never had a route to, are ignored.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,8 +26,8 @@ use crate::{InvalidValue, SavedNodeState, Updates};
 
 /// Prefix of the keys in the store.
 const PREFIX: &str = "policy:member:";
-/// Time in which a restarted daemon has published its containers again, even through Weave Net
-/// peers, which gossip every 30 s.
+/// Time allowed for a restarted daemon to publish its containers again. It is long enough for a
+/// relay through Weave Net peers, which gossip every 30 s.
 const REPUBLISHED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Hosts to which this host has had a working route for containers' traffic.
@@ -36,7 +39,8 @@ pub(super) struct PolicyMembers {
     dropped_documents: usize,
     /// Hosts with containers that own address space, or did until they were last seen.
     owners: BTreeSet<PeerName>,
-    /// Time since which a host runs another daemon than the one that has published its containers.
+    /// For each host whose daemon has restarted but not republished its containers, the time at
+    /// which this was first noticed.
     silent_since: BTreeMap<PeerName, Now>,
     ipv6: Option<Ipv6Range>,
     /// Addresses that each host may label; `None` without host keys.
@@ -91,8 +95,8 @@ impl PolicyMembers {
         }
     }
 
-    /// Follows changes of the topology and of the address ring. Returns whether verdicts may have
-    /// changed.
+    /// Updates the set of members after a change to the topology or the address ring. Returns
+    /// whether verdicts may have changed.
     pub(super) fn review(
         &mut self,
         context: &PolicyContext<'_>,
@@ -113,7 +117,8 @@ impl PolicyMembers {
             }
         }
 
-        // A member that is away has this standing as long as any of its records exists.
+        // Forget the unreachable members that have no records left. An absent member only becomes a
+        // stranger once its last record is gone.
         let gone = self.hosts.extract_if(.., |host| {
             context.mesh.peer(*host).is_none()
                 && records.standing(*host) == OriginStanding::Stranger
@@ -125,10 +130,11 @@ impl PolicyMembers {
         review.has_changed
     }
 
-    /// Returns the hosts whose containers nobody keeps up to date any more, so that their labels
-    /// would pass to the next holders of their addresses: hosts that run Weave Net again, and
-    /// absent ones that were removed or have lost their address space. `is_in_use`: whether records
-    /// are gossiped through Weave Net peers.
+    /// Returns the hosts that no longer maintain their container records: hosts that have gone back
+    /// to Weave Net, and absent hosts that were removed or have lost their address space. Their
+    /// stale labels would otherwise apply to the next containers with those addresses.
+    ///
+    /// `is_in_use` says whether records are gossiped through Weave Net peers.
     pub(super) fn departed(
         &mut self,
         context: &PolicyContext<'_>,
@@ -152,8 +158,8 @@ impl PolicyMembers {
                     mesh.has_left(*host) || (self.owners.contains(host) && !owners.contains(host))
                 }
                 Some(_) if mesh.is_weave_net(*host) => true,
-                // Only neighbours announce their implementation. Another host may run Weave Net if
-                // its new daemon publishes nothing.
+                // Only direct neighbours announce which implementation they run. For any other
+                // host, assume Weave Net if its new daemon publishes nothing for a while.
                 Some(peer) if is_in_use && ![0, peer.uid].contains(run) => {
                     let since = silent_before.remove(host).unwrap_or(now);
                     self.silent_since.insert(*host, since);
@@ -184,7 +190,8 @@ impl PolicyMembers {
             })
     }
 
-    /// Adds the address space of the other hosts with a scope to a snapshot.
+    /// Adds to a snapshot the address space of each other host that is restricted to certain
+    /// projects.
     pub(super) fn add_limited_hosts(
         &self,
         own: PeerName,
@@ -204,7 +211,7 @@ impl PolicyMembers {
         }
     }
 
-    /// Adds the containers on the external networks that this host has not joined to a snapshot.
+    /// Adds to a snapshot the remote containers on external networks that this host has not joined.
     pub(super) fn add_unjoined(
         &self,
         context: &PolicyContext<'_>,
@@ -239,9 +246,11 @@ impl PolicyMembers {
         }
     }
 
-    /// Returns the addresses of other hosts' containers, each with its host. A container has its
-    /// address even if its labels don't count, as outside its host's scope. With host keys, a host
-    /// can claim only the addresses that it may use.
+    /// Returns the addresses of other hosts' containers, each with its host.
+    ///
+    /// An address is in use even if the container's labels are ignored, for example because its
+    /// host may not run that project. With host keys, addresses that the host may not use are
+    /// skipped.
     pub(super) fn remote_addresses(
         &self,
         records: &PolicyRecords,
@@ -258,8 +267,8 @@ impl PolicyMembers {
         })
     }
 
-    /// Returns the containers of other hosts. Of two with one address, the one that has it comes
-    /// later.
+    /// Returns the containers of other hosts. If two claim the same address, the winner comes later
+    /// in the list.
     pub(super) fn remote_containers<'a>(
         &self,
         context: &PolicyContext<'_>,
@@ -293,8 +302,8 @@ pub(super) fn add_published_ports(
         .remote_endpoints()
         .filter(|(_, endpoint)| !endpoint.published.is_empty())
     {
-        // Only the claim that has won counts.
-        let held = endpoint.addresses.iter().find(|address| {
+        // Several containers may claim an address. Only use an address that this container has won.
+        let won = endpoint.addresses.iter().find(|address| {
             let mut owners = world
                 .owners
                 .get(address)
@@ -302,7 +311,7 @@ pub(super) fn add_published_ports(
                 .chain(world.unjoined.get(address));
             owners.any(|holder| holder.instance == endpoint.since)
         });
-        if let Some(&server) = held {
+        if let Some(&server) = won {
             let addresses = hosts
                 .entry(host)
                 .or_insert_with(|| underlay_addresses(context, records, host));
@@ -318,8 +327,9 @@ fn is_admin(roster: &Roster, name: PeerName) -> bool {
         .any(|host| host.name == name && host.is_member() && host.role == HostRole::Admin)
 }
 
-/// Returns the addresses of a host. Its own word counts only if it may change policies anyway, or
-/// it could close any server.
+/// Returns the underlay addresses of a host. The addresses that the host reports itself are only
+/// trusted if it may change policies anyway. Otherwise it could block access to any server by
+/// claiming that server's address.
 fn underlay_addresses(
     context: &PolicyContext<'_>,
     records: &PolicyRecords,

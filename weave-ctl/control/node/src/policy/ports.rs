@@ -25,33 +25,33 @@ pub struct PortInfo {
     pub netns_id: Option<i32>,
     /// Source addresses that the container may use; `None` if the port's alias has none.
     pub sender: Option<SenderAddresses>,
-    /// Whether the port is marked as one to which enforced rules have applied.
+    /// Whether the port carries the mark that says enforced rules have applied to it before.
     pub was_restricted: bool,
 }
 
 /// Source addresses that a container may use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SenderAddresses {
-    /// MAC address that others see.
+    /// MAC address that is visible on the bridge.
     pub mac: [u8; 6],
-    /// MAC address in the container, if that is another one.
+    /// MAC address inside the container, if it differs from `mac`.
     pub chosen_mac: Option<[u8; 6]>,
     /// IP addresses that the container has been given.
     pub addresses: Vec<IpAddr>,
-    /// Addresses that it may use besides those.
+    /// Source addresses that the container may use in addition to `addresses`.
     pub sources: Sources,
 }
 
-/// For each port with [`Sources::Networks`], by interface index: the parts of them that nobody has
-/// been given.
+/// Unassigned address ranges that each port with [`Sources::Networks`] may send from, by interface
+/// index.
 pub type FreeSources = BTreeMap<u32, Vec<RangeInclusive<IpAddr>>>;
 
 #[derive(Clone, Default, PartialEq)]
 pub(crate) struct LabelledPort {
     pub(super) info: PortInfo,
-    /// Container. Its addresses are used only if the port does not list them.
+    /// The container behind the port. Its addresses are only used if `info` lists none.
     pub(super) endpoint: Option<Endpoint>,
-    /// Latest attempt to label the port that has not named its container.
+    /// Result of the latest attempt to label the port, if that did not identify the container.
     unresolved: Option<Labelling>,
 }
 
@@ -81,7 +81,7 @@ impl LabelledPort {
             .unwrap_or_default()
     }
 
-    /// Returns whether nobody has said anything about the port's container.
+    /// Returns whether there has been no attempt to label the port yet.
     pub(super) fn is_unasked(&self) -> bool {
         self.endpoint.is_none() && self.unresolved.is_none()
     }
@@ -99,15 +99,16 @@ impl LabelledPort {
     }
 }
 
-/// Returns whether new labels describe the container that a port already has. With other labels,
-/// anything but a pod counts as another container, which the hosts have to confirm.
+/// Returns whether `new` describes the container that a port already has. A pod stays the same when
+/// its labels change. Any other container then counts as a new one, which other hosts have to
+/// confirm.
 fn is_same_container(known: &Endpoint, new: &Endpoint) -> bool {
     let (old, new) = (&known.workload, &new.workload);
     known.pod.is_some() || (&old.namespace, &old.labels) == (&new.namespace, &new.labels)
 }
 
-/// Saved labels. Names of ports are used again, so interface index and MAC address must match as
-/// well.
+/// Interface index, MAC address and labels of a port, as saved on disk. Port names are reused, so
+/// the labels are only restored if the index and the MAC address match too.
 type Saved = (u32, Option<[u8; 6]>, Endpoint);
 
 /// All ports.
@@ -170,7 +171,8 @@ impl LabelledPorts {
 
     fn seen(&mut self, info: PortInfo) {
         let mut port = self.get(info.ifindex).cloned().unwrap_or_default();
-        // A notification may be older than what a request has reported.
+        // A kernel notification may be older than what a request has reported, so keep the known
+        // values of any fields that it leaves out.
         port.info = PortInfo {
             netns_id: info.netns_id.or(port.info.netns_id),
             sender: info.sender.or(port.info.sender),
@@ -195,8 +197,8 @@ impl LabelledPorts {
         }
     }
 
-    /// Sets the container of a port. `since` is the time from which it holds its addresses, in Unix
-    /// milliseconds; a port that already has a container keeps its earlier time.
+    /// Sets the container of a port. `since` is when it was assigned its addresses, in Unix
+    /// milliseconds. If the port already has this container, the earlier time is kept.
     pub(super) fn label(&mut self, ifindex: u32, labelling: Labelling, since: u64) {
         let Some(mut port) = self.get(ifindex).cloned() else {
             return;
@@ -224,7 +226,8 @@ impl LabelledPorts {
         };
         self.changes.insert(info.name.clone(), None);
 
-        // A port with the same name may have been admitted before this notification was read.
+        // A new port with the same name may have been admitted before this notification was read.
+        // Save that port again, because the line above has deleted its entry.
         let successor = self
             .by_index
             .extract_if(.., |_, port| port.info.name == info.name)
@@ -254,8 +257,8 @@ impl LabelledPorts {
         })
     }
 
-    /// Returns what the containers may use of the networks that they are allowed. `elsewhere`
-    /// returns the addresses of all but this host's containers.
+    /// Returns the unassigned parts of the extra source networks that each container may send from.
+    /// `elsewhere` returns all assigned addresses except those of local containers.
     pub(super) fn free_sources(&self, elsewhere: impl FnOnce() -> BTreeSet<IpAddr>) -> FreeSources {
         let allowed: Vec<_> = self
             .iter()
@@ -274,7 +277,7 @@ impl LabelledPorts {
             .collect()
     }
 
-    /// Returns the interface index of the latest port with an address.
+    /// Returns the interface index of the newest port that has `address`.
     pub(super) fn port_of(&self, address: IpAddr) -> Option<u32> {
         self.by_index
             .iter()

@@ -1,5 +1,5 @@
-//! Ports that this host has had lately. A short job is gone before its flows are read, and they
-//! still need its name.
+//! Remembers recently deleted ports. A short-lived container is gone before its flows are read, but
+//! the flows should still show its name.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::Policy;
 const MAX_ENDED: usize = 256;
 
 impl Policy {
-    /// Remembers a port of the weave bridge that has got its labels.
+    /// Remembers a port of the weave bridge after it has been labelled.
     pub(super) fn remember_port(&mut self, ifindex: u32) {
         let Some(port) = self.ports.get(ifindex) else {
             return;
@@ -59,7 +59,7 @@ impl Policy {
         self.ports.get(ifindex).is_none() && !self.others.ports.contains_key(&ifindex)
     }
 
-    /// Returns the remembered ports that a snapshot lacks, or has without their labels.
+    /// Returns the remembered ports that are missing from `world`, or have no labels there.
     pub(super) fn ended_ports(&self, world: &World) -> BTreeMap<u32, LocalPort> {
         self.recent
             .iter()

@@ -1,6 +1,8 @@
-//! Reused addresses (control.md 6.4). A host whose gossip is late would give a new container the
-//! rights of the address's earlier holder. The container is therefore in quarantine towards such a
-//! host, until that one has confirmed it.
+//! Handles addresses that pass from one container to another (control.md 6.4).
+//!
+//! A host whose gossip is late would give the new container the rights of the previous one. This
+//! module therefore quarantines the new container: its traffic with such a host is blocked until
+//! that host has confirmed the new assignment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -49,8 +51,9 @@ impl Policy {
             .collect()
     }
 
-    /// Tells the other hosts whether this one can forward their containers' connections, which it
-    /// then judges by its own labels. On a Kubernetes node, the target's node judges them.
+    /// Tells the other hosts whether this host can forward their containers' connections. If so, it
+    /// filters those connections by the labels that it knows. A Kubernetes node never announces
+    /// this, because the destination's node does the filtering.
     pub(super) fn publish_forwarding(&mut self, context: &PolicyContext<'_>) {
         let has_address = context
             .allocator
@@ -80,7 +83,7 @@ impl Policy {
             for address in port.addresses() {
                 let instance = holder.instance;
                 let claim = OwnerClaim { address, instance };
-                // Of two ports with one address, the later one has it.
+                // If two ports have the same address, it belongs to the newer port.
                 if !self.history.is_assigned(claim) && self.ports.port_of(address) == Some(ifindex)
                 {
                     new.push((claim, Arc::clone(&holder.workload)));
@@ -91,7 +94,8 @@ impl Policy {
         new
     }
 
-    /// Records the new containers of this host, which may end before any rules are made for them.
+    /// Adds new local containers to the history right away, because they may exit before any rules
+    /// are generated for them.
     pub(super) fn remember_new_owners(&mut self, context: &PolicyContext<'_>) {
         for (claim, workload) in self.new_holders() {
             self.history
@@ -104,7 +108,8 @@ impl Policy {
     pub(super) fn follow_owners(&mut self, context: &PolicyContext<'_>, world: &World) {
         for (address, former) in world.vacated_since(&self.earlier) {
             self.history.remember(context.time.unix_ms, address, former);
-            // A container of this host with changed labels may end while no daemon runs.
+            // Also remember the current labels of a relabelled local container, because it may exit
+            // while no daemon is running.
             if let Some(present) = world.port_of(address).and(world.workload(address)) {
                 self.history
                     .remember(context.time.unix_ms, address, present);
@@ -120,8 +125,8 @@ impl Policy {
         self.history.limit(&in_use.collect());
     }
 
-    /// Asks the hosts to confirm that the vacated addresses within containers' further sources
-    /// belong to nobody. Until then no container may send from them.
+    /// Asks other hosts to confirm that freed addresses within a container's extra source networks
+    /// no longer belong to anyone. Until they do, no container may send from those addresses.
     fn release_further_sources(&mut self, context: &PolicyContext<'_>, world: &World) {
         let networks: Vec<_> = self
             .ports
@@ -145,8 +150,8 @@ impl Policy {
         }
     }
 
-    /// Gives an address to a container of this host, or with `None` to the host itself, and asks
-    /// the hosts concerned.
+    /// Assigns an address to a local container, or to the host itself if `workload` is `None`, and
+    /// asks the affected hosts to confirm that.
     pub(super) fn assign(
         &mut self,
         context: &PolicyContext<'_>,
@@ -171,7 +176,8 @@ impl Policy {
         }
 
         let mut concerned = self.subject_hosts(context, world, &policies);
-        // A host that forwards a connection applies the rules of both its ends.
+        // A host that forwards a connection applies the rules of both endpoints, so every
+        // forwarding host has to confirm as well.
         if is_selected || !policies.is_empty() {
             let standing = self.members.standing(context);
             let forwarders = self.channel.records.forwarders();
@@ -187,7 +193,7 @@ impl Policy {
         }
     }
 
-    /// Takes the confirmations that have arrived.
+    /// Records the confirmations that have arrived from other hosts.
     pub(super) fn collect_confirmations(&mut self) {
         let confirmed = self.channel.take_confirmed_claims();
         if confirmed.is_empty() {
@@ -200,8 +206,8 @@ impl Policy {
         self.channel.claims = self.history.claims();
     }
 
-    /// Asks again for the missing confirmations. A host that publishes nothing, such as a removed
-    /// one, need not give any.
+    /// Asks again for outstanding confirmations. Stops waiting for hosts that no longer publish any
+    /// records, such as removed hosts.
     pub(super) fn repeat_questions(&mut self, context: &PolicyContext<'_>) {
         let hosts = self.channel.records.hosts();
         self.revision += u64::from(self.history.retain_hosts(|host| hosts.contains_key(host)));
@@ -246,7 +252,8 @@ impl Policy {
         quarantined
     }
 
-    /// Returns the address space of a host, and its containers outside of that.
+    /// Returns the address space that `host` owns, plus the addresses of its containers outside
+    /// that space.
     fn networks_of(
         &self,
         context: &PolicyContext<'_>,
@@ -308,7 +315,8 @@ impl Policy {
                 continue;
             }
 
-            // The other host may know labels that this one lacks.
+            // If the container's labels are unknown here, assume that the policies apply. Its own
+            // host may know the labels.
             let holder = self.cluster.owner(endpoint);
             let is_subject = policies.iter().any(|policy| {
                 holder

@@ -1,4 +1,5 @@
-//! Interfaces that attached containers have besides those of weave (control.md 6.9).
+//! Applies policy to the interfaces that attached containers have on networks other than weave's.
+//! The host end of such an interface is called a secondary port (control.md 6.9).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,7 +40,7 @@ impl OtherInterfaces {
 }
 
 impl Policy {
-    /// Returns the port of the weave bridge whose labels a secondary port has.
+    /// Returns the port on the weave bridge from which a secondary port inherits its labels.
     fn primary_of(&self, info: &PortInfo, secondary: &SecondaryPort) -> Option<u32> {
         let told = secondary
             .primary
@@ -58,8 +59,8 @@ impl Policy {
                 .map(|sender| sender.addresses.clone())
                 .unwrap_or_default();
 
-            // WeaveDNS knows a sandbox by its addresses, so its port is closed until they are
-            // known.
+            // WeaveDNS recognizes a sandbox by its source address. Keep a sandbox's port closed
+            // until its addresses are known, by leaving it without labels.
             let holder =
                 holder.filter(|holder| holder.workload.egress.is_none() || !addresses.is_empty());
             if let Some(holder) = &holder {
@@ -98,7 +99,8 @@ impl Policy {
             let sender = primary.and_then(|port| port.info.sender.as_ref());
 
             let mut info = info.clone();
-            // A router passes on the packets of others in both directions.
+            // A container that acts as a router forwards other senders' packets in both directions,
+            // so do not check source addresses on its secondary ports.
             if sender.is_some_and(|sender| sender.sources != Sources::None) {
                 info.sender = None;
             }
@@ -108,8 +110,8 @@ impl Policy {
         all
     }
 
-    /// Returns the reasons why the rules of the container behind a port differ from those that its
-    /// owner expects.
+    /// Returns warnings about the container behind a port, for cases where its rules do not work as
+    /// the user would expect.
     pub(super) fn problems_of(&self, ifindex: u32) -> Vec<String> {
         let mut problems = Vec::new();
         let world = &self.last.world;

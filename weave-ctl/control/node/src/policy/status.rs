@@ -13,6 +13,41 @@ use super::{Labelling, ONLY_KUBECTL, Policy, PolicyContext, PolicyView};
 impl Policy {
     /// Returns the report without the kernel's counters; `None` while network policy is not in use.
     pub(crate) fn report(&self) -> Option<report::Policy> {
+        let mut problems = self.document_problems();
+        let closed = self.closed_containers();
+        for container in &closed {
+            problems.push(format!(
+                "{}/{}: {}",
+                container.namespace,
+                container.name,
+                report::TOO_LARGE
+            ));
+        }
+
+        if self.is_kubernetes && !self.cluster.has_synced() {
+            problems.push(
+                "the API server has not listed pods and policies yet; the stored ones apply"
+                    .to_owned(),
+            );
+        }
+        problems.extend(self.port_problems());
+
+        let report = report::Policy {
+            documents: self.policies().count(),
+            audited: self.policies().filter(|document| document.is_audit).count(),
+            failure: self.last.result.first_error().cloned(),
+            problems,
+            closed,
+            quarantines: self.quarantines(),
+            errors: self.errors + self.channel.refused,
+            usage: report::PolicyUsage::default(),
+        };
+        (self.is_kubernetes || self.has_rules() || report != report::Policy::default())
+            .then_some(report)
+    }
+
+    /// Describes the problems with policy documents and their sources.
+    fn document_problems(&self) -> Vec<String> {
         let mut problems: Vec<_> = self
             .directory
             .iter()
@@ -46,29 +81,18 @@ impl Policy {
             ));
         }
 
-        let closed = self.closed_containers();
-        for container in &closed {
-            problems.push(format!(
-                "{}/{}: {}",
-                container.namespace,
-                container.name,
-                report::TOO_LARGE
-            ));
-        }
+        problems
+    }
 
-        if self.is_kubernetes && !self.cluster.has_synced() {
-            problems.push(
-                "the API server has not listed pods and policies yet; the stored ones apply"
-                    .to_owned(),
-            );
-        }
-
+    /// Describes the problems with the rules or labels of individual containers.
+    fn port_problems(&self) -> Vec<String> {
         let of_ports: BTreeSet<_> = self
             .ports
             .iter()
             .flat_map(|(ifindex, _)| self.problems_of(ifindex))
             .collect();
-        problems.extend(of_ports);
+        let mut problems: Vec<_> = of_ports.into_iter().collect();
+
         if self.last.world.closes_unknown() {
             problems.extend(self.ports.unlabelled().map(|(_, name, labelling)| {
                 let why = if let Labelling::Unknown(why) = labelling { why } else { "no pod has its address" };
@@ -89,18 +113,7 @@ impl Policy {
             }));
         }
 
-        let report = report::Policy {
-            documents: self.policies().count(),
-            audited: self.policies().filter(|document| document.is_audit).count(),
-            failure: self.last.result.first_error().cloned(),
-            problems,
-            closed,
-            quarantines: self.quarantines(),
-            errors: self.errors + self.channel.refused,
-            usage: report::PolicyUsage::default(),
-        };
-        (self.is_kubernetes || self.has_rules() || report != report::Policy::default())
-            .then_some(report)
+        problems
     }
 
     /// Returns the containers whose ports are closed, because their rules do not fit into the

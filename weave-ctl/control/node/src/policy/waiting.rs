@@ -1,6 +1,6 @@
 //! Requests that are answered once their change is enforced, on this host and on the others.
 //!
-//! Each such request is a `EnforcementWaiter`. It first waits for this host's rules, and then for
+//! Each such request is an `EnforcementWaiter`. It first waits for this host's rules, and then for
 //! the receipts of the hosts concerned. A host that does not confirm in time normally causes a
 //! warning rather than an error.
 
@@ -33,7 +33,8 @@ pub(super) enum WaitSubject {
     Changes,
     /// Port that is being attached, by its interface index.
     Port(u32),
-    /// Secondary ports of the container behind this port, which concern no other host.
+    /// Secondary ports of the container behind this port. Only the local rules are awaited, because
+    /// other hosts are not affected.
     SecondaryPorts(u32),
     /// Addresses that the bridge is about to get.
     HostAddresses(Vec<IpAddr>),
@@ -45,8 +46,8 @@ pub(super) struct EnforcementWaiter {
     revision: u64,
     since: Now,
     subject: WaitSubject,
-    /// `None` until this host enforces the rules of the port, which tell what other hosts are
-    /// concerned.
+    /// Progress of the delivery to other hosts. It is `None` until the port's rules are enforced
+    /// locally, because those rules determine which hosts are affected.
     delivery: Option<PendingDelivery>,
 }
 
@@ -95,7 +96,7 @@ impl Policy {
         self.waiters.retain(|waiter| waiter.request != request);
     }
 
-    /// Gives up all requests that wait, and returns them.
+    /// Removes all waiting requests without answering them, and returns their IDs.
     pub(crate) fn take_waiting(&mut self) -> Vec<RequestId> {
         self.waiters
             .drain(..)
@@ -139,8 +140,8 @@ impl Policy {
         hosts
     }
 
-    /// Returns whether the bridge may have these addresses now. `instance` stands for this host in
-    /// its claims.
+    /// Returns whether the bridge may take these addresses now. `instance` identifies this host in
+    /// the claims that other hosts are asked to confirm.
     fn are_free(
         &mut self,
         context: &PolicyContext<'_>,
@@ -152,7 +153,8 @@ impl Policy {
         let mut are_free = true;
         for &address in addresses {
             if self.ports.port_of(address).is_some() {
-                // The end of the container may not have been reported yet.
+                // The container may have exited without that being reported yet, so wait until the
+                // timeout.
                 are_free &= is_late;
                 continue;
             }
@@ -244,7 +246,7 @@ impl Policy {
         Ok(Some(warnings))
     }
 
-    /// As [`Self::result`], but for this host alone.
+    /// Like [`Self::result`], but only considers enforcement on this host.
     fn local_result(
         &self,
         now: Now,
@@ -284,7 +286,8 @@ impl Policy {
                         "{id} applies to the container, but this host cannot enforce network policy: {why}"
                     )));
                 }
-                // The kernel's earlier rules keep unknown ports closed.
+                // No policy applies to the container, but the outdated rules in the kernel block
+                // every port that they do not know. It would have no connectivity.
                 (None, _, Some(why)) if result.is_enabled => {
                     return Err(RequestError::Internal(format!(
                         "cannot update network policy: {why}"

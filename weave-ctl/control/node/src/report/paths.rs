@@ -91,8 +91,8 @@ impl ReportSources<'_> {
         peer
     }
 
-    /// Adds the route of a neighbour's frames, unless it leads to `connected`, the address of its
-    /// connection.
+    /// Adds the relay or address that frames to a neighbour currently take. Does nothing if they go
+    /// to `connected`, the address of the TCP connection, which the report shows already.
     pub(super) fn add_other_route(
         &self,
         remote: &mut RemotePeerStatus,

@@ -1,5 +1,5 @@
-//! The addresses, names and labels that the hosts of a cluster with host keys refuse, or will
-//! refuse after the lock.
+//! Lists the addresses, names and labels that other hosts refuse to accept from their publisher. If
+//! the cluster has host keys but is not locked yet, these will be refused once it is.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,14 +13,14 @@ use weave_policy::workload::Workload;
 use crate::parts::GossipParts;
 use crate::trust::grants::remedy;
 
-/// Maximum number of things that are listed.
+/// Maximum number of refusals in a list.
 const MAX_LISTED: usize = 32;
 
-/// Applies the receivers' checks to the containers and names of hosts.
+/// Predicts refusals by running the checks that receiving hosts apply to containers and names.
 pub(crate) struct RefusalCollector<'a> {
     parts: &'a GossipParts,
     authority: &'a NameAuthority,
-    /// Refusals by command and subject.
+    /// Refusals found so far, keyed by the command that fixes them and by what is refused.
     found: BTreeMap<(Option<String>, String), RefusedResource>,
 }
 
@@ -33,7 +33,7 @@ impl<'a> RefusalCollector<'a> {
         Self::list(parts, authority, false)
     }
 
-    /// Returns the same for all hosts, as far as they have published it.
+    /// Returns what is refused from any host, based on the records that each has published.
     pub(crate) fn of_all_hosts(
         parts: &'a GossipParts,
         authority: &'a NameAuthority,
@@ -149,8 +149,8 @@ impl<'a> RefusalCollector<'a> {
             tables.flat_map(|table| table.names().refused(self.authority, host.name))
         {
             let name = id.hostname().trim_end_matches('.');
-            // A scope for the project `default` would let the host take the name of any container
-            // there.
+            // Don't suggest a fix for the host's own name. Adding the project `default` to its
+            // scope would let the host take the name of any container in that project.
             let is_of_host = id.container() == EXPOSE && matches!(refusal, NameRefusal::Project(_));
             let refusal = if is_of_host {
                 NameRefusal::Never

@@ -48,27 +48,27 @@ pub enum TrustRequest {
         is_admin: bool,
         /// Absence after which the hosts are removed, in seconds; `None` for permanent hosts.
         absence: Option<u32>,
-        /// Scope of the hosts; empty for no limit.
+        /// Projects that the invited hosts may run. Empty means no limit.
         #[serde(default)]
         projects: Vec<String>,
-        /// Networks that they may use besides those of their projects.
+        /// Networks that the invited hosts may use in addition to those of their projects.
         #[serde(default)]
         networks: Vec<String>,
     },
     /// Changes the scope or the grants of a host.
     Grant(ChangeGrants),
     Invitations,
-    /// Withdraws the token whose ID begins like this.
+    /// Withdraws the token whose ID starts with this prefix.
     Withdraw(String),
-    /// Revokes the host with this nickname, peer name or beginning of its key. The recovery key
-    /// signs if it is given.
+    /// Revokes the host with this nickname, peer name or key prefix. If a recovery key is given, it
+    /// signs the revocation instead of this host's key.
     Revoke {
         host: String,
         recovery: Option<SecretKey>,
     },
-    /// Takes a revocation that another host has printed.
+    /// Applies a revocation that `weave revoke` has printed on another host.
     Apply(String),
-    /// Disables the password. `force`: although hosts are not enrolled.
+    /// Disables the password. With `force`, it does so even if some hosts are not enrolled.
     Lock {
         force: bool,
     },
@@ -89,12 +89,12 @@ pub(crate) struct TrustContext<'a> {
     pub(crate) delegations: Option<&'a Delegations>,
 }
 
-/// Returns the key of the host that a user means: a member, or else a revoked host.
+/// Resolves a name given by the user to a host's key, preferring members over revoked hosts.
 ///
-/// A host chooses its nickname, and can announce another one than the roster has. So it can copy
-/// the name of a victim, or the beginning of its key. A text that fits several members in any way
-/// therefore means none. Nor does one that fits several revoked hosts, as each revocation has its
-/// own confirmations.
+/// A host chooses its own nickname, and can announce one that differs from the roster's. It could
+/// therefore imitate a victim's name or key prefix, so any text that matches several members is
+/// rejected. A text that matches several revoked hosts is rejected too, because each revocation has
+/// its own confirmations.
 fn find(roster: &Roster, mesh: &Mesh, text: &str) -> Result<PublicKey, String> {
     if let Some(key) = text
         .parse()
@@ -142,7 +142,7 @@ fn is_called_in_roster(key: &PublicKey, host: &RosterHost, text: &str) -> bool {
     is_key || host.nickname == text || host.name.to_string() == text
 }
 
-/// Returns the line for a host in the list of those that an ambiguous name may mean.
+/// Formats one host for the error message that lists the matches of an ambiguous name.
 fn describe_candidate(mesh: &Mesh, key: &PublicKey, host: &RosterHost) -> String {
     let state = if host.role == HostRole::Revoked {
         "revoked"
@@ -196,8 +196,8 @@ fn check_absence(absence: Option<u32>, is_admin: bool) -> Result<(), String> {
     }
 }
 
-/// Checks that a host cannot shed a change of its scope by joining again, as far as this admin can
-/// tell.
+/// Checks, as far as this admin can tell, that a host cannot undo a restriction of its scope by
+/// joining again with its token.
 fn check_cannot_rejoin(
     around: &TrustContext<'_>,
     ours: &Credentials,
@@ -222,7 +222,7 @@ fn check_cannot_rejoin(
     }
 }
 
-/// Returns this admin's tokens with which a host has joined, and which still admit hosts.
+/// Returns this admin's tokens that the host with `key` has joined with and that are still valid.
 fn valid_tokens_of<'a>(
     around: &TrustContext<'_>,
     ours: &'a Credentials,
@@ -239,7 +239,8 @@ fn valid_tokens_of<'a>(
     })
 }
 
-/// Returns a token as the API has it; `None` if it is no longer valid. `now` is in Unix seconds.
+/// Converts a token to its API type, or returns `None` if it is no longer valid. `now` is in Unix
+/// seconds.
 fn describe_invitation(
     invitation: &Invitation,
     now: i64,
@@ -261,7 +262,7 @@ fn describe_invitation(
     })
 }
 
-/// Returns the nicknames of the members that cannot hear of a change.
+/// Returns the nicknames of the members that are unreachable, and so won't learn of a change yet.
 fn unreachable(around: &TrustContext<'_>, roster: &Roster) -> Vec<String> {
     roster
         .hosts()
@@ -280,7 +281,8 @@ impl HostTrust {
     ) -> Result<Reply, String> {
         match &request {
             TrustRequest::Create(recovery) => return self.create(recovery),
-            // The revocation may void the record by which this host is shut out.
+            // Allow this even on an excluded host, because the revocation may invalidate the very
+            // record that excludes it.
             TrustRequest::Apply(text) => return self.apply(text),
             _ => {}
         }
@@ -317,12 +319,7 @@ impl HostTrust {
                     absence,
                     grants: grants::scope(&projects, &networks)?,
                 };
-                let is_added = self.change().is_some_and(|ours| {
-                    new.add_to(&mut ours.invitations, around.now, &ours.roster)
-                });
-                is_added
-                    .then_some(().into())
-                    .ok_or("this host has too many valid tokens: withdraw some".to_owned())
+                self.add_invitation(around.now, new)
             }
             TrustRequest::Invitations => {
                 let invitations = ours
@@ -334,20 +331,7 @@ impl HostTrust {
                     .collect();
                 Ok(InvitationList { invitations }.into())
             }
-            TrustRequest::Withdraw(id) => {
-                let withdrawn = self.change().map_or(0, |ours| {
-                    ours.invitations
-                        .extract_if(.., |invitation| {
-                            id.len() >= 8 && invitation.id.to_string().starts_with(&id)
-                        })
-                        .count()
-                });
-                if withdrawn == 0 {
-                    let why = "this host has issued no such token: see 'weave invite --list' on each admin";
-                    return Err(why.to_owned());
-                }
-                Ok(().into())
-            }
+            TrustRequest::Withdraw(id) => self.withdraw(&id),
             TrustRequest::Revoke { host, recovery } => {
                 self.revoke(around, &ours, &host, recovery.as_ref())
             }
@@ -364,6 +348,33 @@ impl HostTrust {
                 Ok(Recovered { nickname }.into())
             }
         }
+    }
+
+    /// Stores a new invitation token. `now` is in Unix seconds.
+    fn add_invitation(&mut self, now: i64, new: Invitation) -> Result<Reply, String> {
+        let is_added = self
+            .change()
+            .is_some_and(|ours| new.add_to(&mut ours.invitations, now, &ours.roster));
+        if !is_added {
+            return Err("this host has too many valid tokens: withdraw some".to_owned());
+        }
+        Ok(().into())
+    }
+
+    /// Withdraws the invitation tokens whose ID starts with `id`, which needs at least 8 characters.
+    fn withdraw(&mut self, id: &str) -> Result<Reply, String> {
+        let withdrawn = self.change().map_or(0, |ours| {
+            ours.invitations
+                .extract_if(.., |invitation| {
+                    id.len() >= 8 && invitation.id.to_string().starts_with(id)
+                })
+                .count()
+        });
+        if withdrawn == 0 {
+            let why = "this host has issued no such token: see 'weave invite --list' on each admin";
+            return Err(why.to_owned());
+        }
+        Ok(().into())
     }
 
     fn create(&mut self, recovery: &SecretKey) -> Result<Reply, String> {
@@ -623,36 +634,42 @@ mod tests {
         Mesh::new(config, Now::ZERO)
     }
 
+    fn applicant(number: u64, nickname: &str) -> Applicant {
+        Applicant {
+            name: PeerName::from_u64(number).unwrap(),
+            nickname: nickname.to_owned(),
+        }
+    }
+
+    fn add(roster: &Roster, signer: &SecretKey, statement: &RosterStatement) -> Roster {
+        let line = signer.sign(SignaturePurpose::Roster, statement);
+        roster.with([line.as_str()].into_iter()).unwrap()
+    }
+
+    fn admit_db(roster: &Roster, signer: &SecretKey, key: &SecretKey) -> Roster {
+        let admission = RosterStatement::admit_member(key.public(), applicant(3, "db"));
+        add(roster, signer, &admission)
+    }
+
+    fn revoke(roster: &Roster, signer: &SecretKey, key: &SecretKey) -> Roster {
+        let revocation = roster.revocation(key.public(), BTreeSet::new(), |_| true);
+        add(roster, signer, &revocation)
+    }
+
     #[test]
     fn a_name_that_several_revoked_hosts_had_means_no_host() {
         let [recovery, admin, first, second] =
             [1, 2, 3, 4].map(|seed| SecretKey::from(Hex([seed; 32])));
-        let host = |number, nickname: &str| Applicant {
-            name: PeerName::from_u64(number).unwrap(),
-            nickname: nickname.to_owned(),
-        };
-        let add = |roster: Roster, statement: RosterStatement| {
-            let line = recovery.sign(SignaturePurpose::Roster, &statement);
-            roster.with([line.as_str()].into_iter()).unwrap()
-        };
-        let admit = |roster, key: &SecretKey| {
-            add(
-                roster,
-                RosterStatement::admit_member(key.public(), host(3, "db")),
-            )
-        };
-        let revoke = |roster: Roster, key: &SecretKey| {
-            let revocation = roster.revocation(key.public(), BTreeSet::new(), |_| true);
-            add(roster, revocation)
-        };
-        let mesh = mesh_of(host(2, "admin").name, "admin");
-        let roster = Roster::create(&recovery, (admin.public(), host(2, "admin"))).unwrap();
+        let mesh = mesh_of(applicant(2, "admin").name, "admin");
+        let roster = Roster::create(&recovery, (admin.public(), applicant(2, "admin"))).unwrap();
 
-        let roster = revoke(admit(roster, &first), &first);
+        let roster = revoke(&admit_db(&roster, &recovery, &first), &recovery, &first);
         assert_eq!(find(&roster, &mesh, "db"), Ok(first.public()));
-        let roster = admit(roster, &second);
+
+        let roster = admit_db(&roster, &recovery, &second);
         assert_eq!(find(&roster, &mesh, "db"), Ok(second.public()));
-        let roster = revoke(roster, &second);
+
+        let roster = revoke(&roster, &recovery, &second);
         let error = find(&roster, &mesh, "db").unwrap_err();
         for key in [first.public(), second.public()] {
             assert!(
@@ -668,23 +685,20 @@ mod tests {
         let [recovery, victim, attacker] = [1, 2, 3].map(|seed| SecretKey::from(Hex([seed; 32])));
         let [victim_name, name] = [2, 3].map(|number| PeerName::from_u64(number).unwrap());
         let find_beside = |joined_as: &str, announced: &str, text: &str| {
-            let host = |name, nickname: &str| Applicant {
-                name,
-                nickname: nickname.to_owned(),
-            };
-            let roster =
-                Roster::create(&recovery, (victim.public(), host(victim_name, "db"))).unwrap();
-            let admission = RosterStatement::admit_member(attacker.public(), host(name, joined_as));
-            let line = recovery.sign(SignaturePurpose::Roster, &admission);
-            let roster = roster.with([line.as_str()].into_iter()).unwrap();
+            let roster = Roster::create(&recovery, (victim.public(), applicant(2, "db"))).unwrap();
+            let admission =
+                RosterStatement::admit_member(attacker.public(), applicant(3, joined_as));
+            let roster = add(&roster, &recovery, &admission);
             find(&roster, &mesh_of(name, announced), text).ok()
         };
+
         let whole_key = victim.public().to_string();
         for copied in ["db", &victim_name.to_string(), &whole_key[..16]] {
             assert_eq!(find_beside("web", "web", copied), Some(victim.public()));
             assert_eq!(find_beside(copied, "web", copied), None);
             assert_eq!(find_beside("web", copied, copied), None);
         }
+
         assert_eq!(
             find_beside("web", &whole_key, &whole_key),
             Some(victim.public())

@@ -1,8 +1,8 @@
 //! Signed confirmations that other hosts enforce a revocation (wire.md 13.8).
 //!
 //! # Invariants
-//! - A host confirms only a revocation that is in force there, and on its disk.
-//! - A confirmation counts for the key that has signed it, whichever host has delivered it.
+//! - A host confirms only a revocation that is in force on that host and saved to its disk.
+//! - A confirmation is attributed to the key that signed it, not to the host that delivered it.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -23,8 +23,8 @@ pub(super) enum ConfirmationMessage {
     Confirm { revocation: Digest },
 }
 
-/// The revocations about which this host has asked last, oldest first, each with the keys that have
-/// confirmed it.
+/// The revocations that this host has most recently asked about, oldest first, each with the keys
+/// that have confirmed it.
 #[derive(Default)]
 pub(super) struct RevocationConfirmations(VecDeque<(Digest, BTreeSet<PublicKey>)>);
 
@@ -50,8 +50,8 @@ impl RevocationConfirmations {
 }
 
 impl HostTrust {
-    /// Asks the other members that have not confirmed the revocation of a key. Returns their
-    /// nicknames; `None` if the key is not revoked.
+    /// Sends a confirmation request to each member that has not yet confirmed the revocation of
+    /// `key`. Returns their nicknames, or `None` if the key is not revoked.
     pub(crate) fn ask_for_confirmations(
         &mut self,
         out: &mut dyn ChannelContext,
@@ -68,7 +68,7 @@ impl HostTrust {
         let mut unconfirmed = Vec::new();
         for (key, host) in ours.roster.hosts() {
             if host.is_member() && *key != ours.key.public() && !confirmed.contains(key) {
-                // A host without a route is asked again with the next call.
+                // Ignore a missing route. The next call asks that host again.
                 let _ = out.unicast(host.name, question.clone().into());
                 unconfirmed.push(host.nickname.clone());
             }

@@ -1,4 +1,5 @@
-//! Changes of a host's scope and grants (wire.md 13.9), and the commands that users need for them.
+//! Edits a host's scope (the projects that it may run) and its grants (extra addresses, domains and
+//! networks), as in wire.md 13.9. Also suggests the command that fixes a refusal.
 
 use std::collections::BTreeSet;
 
@@ -119,7 +120,7 @@ fn network(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Returns a host's grants as the API has them.
+/// Converts a host's grants to their API type.
 pub(super) fn describe(grants: &Grants) -> cluster::Grants {
     cluster::Grants {
         addresses: grants.addresses.iter().map(ToString::to_string).collect(),
@@ -129,7 +130,7 @@ pub(super) fn describe(grants: &Grants) -> cluster::Grants {
     }
 }
 
-/// Returns the command with which an admin ends a refusal; `None` if there is none.
+/// Returns the command that an admin can run to allow what was refused, if there is one.
 pub(crate) fn remedy(host: &RosterHost, refusal: &NameRefusal) -> Option<String> {
     let name = &host.nickname;
     Some(match refusal {
@@ -153,21 +154,20 @@ mod tests {
         }
     }
 
+    fn change(grants: &Grants, add: &[&str], remove: &[&str]) -> Result<Grants, String> {
+        let change = ChangeGrants {
+            add: addresses(add),
+            remove: addresses(remove),
+            ..ChangeGrants::default()
+        };
+        changed(grants.clone(), &change)
+    }
+
     #[test]
     fn a_change_opens_only_what_it_names() {
-        let change = |grants: &Grants, add: &[&str], remove: &[&str]| {
-            let (add, remove) = (addresses(add), addresses(remove));
-            changed(
-                grants.clone(),
-                &ChangeGrants {
-                    add,
-                    remove,
-                    ..ChangeGrants::default()
-                },
-            )
-        };
         let limited = scope(&["Shop".to_owned()], &[]).unwrap();
         let granted = change(&limited, &["192.0.2.7", "fd00::/64"], &[]).unwrap();
+
         assert_eq!(
             describe(&granted),
             addresses(&["192.0.2.7/32", "fd00::/64"])
@@ -176,6 +176,7 @@ mod tests {
             change(&granted, &[], &["192.0.2.7/32", "fd00::/64"]),
             Ok(limited)
         );
+
         assert!(
             change(&granted, &["10.32.0.7/12"], &[])
                 .unwrap_err()

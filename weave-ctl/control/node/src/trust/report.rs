@@ -13,7 +13,7 @@ use super::{HostTrust, grants};
 const CLONE: &str = "this host is a clone: another one has its key, and was there first. Run 'weave reset', and 'weave join' with a new token";
 
 impl HostTrust {
-    /// Returns the reason why this host takes no part in its cluster, with the remedy.
+    /// Returns the reason why this host is excluded from its cluster, together with the remedy.
     pub(crate) fn exclusion(&self) -> Option<String> {
         match self.credentials()?.own()?.role {
             HostRole::Revoked => Some(AdmissionRefusal::Revoked.to_string()),

@@ -1,7 +1,7 @@
 //! One TLS handshake: authentication by host key or password, and the derivation of a session's
 //! keys (wire.md 14.2).
 //!
-//! A `ExchangeHandshake` wraps one end of a rustls connection. Inside TLS each end sends one
+//! An `ExchangeHandshake` wraps one end of a rustls connection. Inside TLS each end sends one
 //! `ExchangeGreeting`, with its parameters and its proofs of the password. The session's keys come
 //! from the TLS exporter.
 
@@ -22,7 +22,7 @@ use weave_types::name::PeerName;
 use super::{ExchangeCredentials, KeyAgreement, SessionParameters};
 use crate::mtu::MIN_MTU;
 
-/// Maximum length of the records of a flight in Base64, in bytes.
+/// Maximum length of one flight (the TLS records that one end sends in a row), in bytes of Base64.
 pub(super) const MAX_RECORDS: usize = 2048;
 
 /// Reason why an attempt has ended.
@@ -53,7 +53,8 @@ struct ExchangeGreeting {
     from: PeerName,
     to: PeerName,
     parameters: SessionParameters,
-    /// Whether the sender's roster has the receiver's key, so that it needs no proof of a password.
+    /// Whether the sender's roster contains the receiver's key. If so, the sender needs no proof of
+    /// a password.
     knows_key: bool,
     proofs: Vec<Hex<32>>,
 }
@@ -87,8 +88,8 @@ fn provider() -> CryptoProvider {
     provider
 }
 
-/// One end of a handshake. Its methods take and return the records of flights, and leave secrets on
-/// the stack.
+/// One end of a handshake. Its methods take and return flights of TLS records. They leave secrets
+/// on the stack, which the caller has to wipe.
 pub(super) struct ExchangeHandshake {
     names: ExchangeNames,
     /// On the heap, because each move would leave a copy of its secrets behind.
@@ -96,13 +97,13 @@ pub(super) struct ExchangeHandshake {
 }
 
 impl ExchangeHandshake {
-    /// Begins as the initiator. Returns `hello`.
+    /// Starts a handshake as the initiator. Also returns the records of the `hello` message.
     pub(super) fn initiate(
         names: ExchangeNames,
         credentials: &ExchangeCredentials,
     ) -> Result<(Self, String), KeyExchangeFailure> {
         let config = tls::client_config(&credentials.key(), provider())?;
-        // TLS sends no server name that is an address.
+        // Use an IP address as the server name, so that TLS sends no SNI.
         let client = ClientConnection::new(Arc::new(config), Ipv4Addr::UNSPECIFIED.into())?;
         let mut handshake = Self {
             names,
@@ -113,7 +114,7 @@ impl ExchangeHandshake {
         Ok((handshake, hello))
     }
 
-    /// Begins as the responder. Returns `reply`.
+    /// Starts a handshake as the responder. Also returns the records of the `reply` message.
     pub(super) fn respond(
         names: ExchangeNames,
         credentials: &ExchangeCredentials,
@@ -131,7 +132,7 @@ impl ExchangeHandshake {
         Ok((handshake, reply))
     }
 
-    /// Returns the initiator's `proof`.
+    /// Processes the responder's `reply`, and returns the records of the `proof` message.
     pub(super) fn prove(
         &mut self,
         credentials: &ExchangeCredentials,
@@ -142,8 +143,8 @@ impl ExchangeHandshake {
         self.greet(credentials, ours, credentials.passwords())
     }
 
-    /// Authenticates the initiator. Returns `accept`, which proves no password that the initiator
-    /// has not proved.
+    /// Authenticates the initiator, and returns the records of the `accept` message. That message
+    /// only proves a password that the initiator has proved first.
     pub(super) fn accept(
         &mut self,
         credentials: &ExchangeCredentials,
@@ -234,13 +235,13 @@ impl ExchangeHandshake {
         let greeting: ExchangeGreeting =
             serde_json::from_slice(&text).map_err(|_| KeyExchangeFailure::Invalid)?;
 
-        // With equal names, a proof could be reflected.
+        // Reject equal names, which would let an attacker reflect this host's own proof back to it.
         let has_names = greeting.from == peer && greeting.to == own && own != peer;
         if !has_names || greeting.proofs.len() > 2 || u32::from(greeting.parameters.mtu) < MIN_MTU {
             return Err(KeyExchangeFailure::Invalid);
         }
 
-        // A binding is tried only once, so the time of the comparison gives nothing away.
+        // The comparison need not take constant time, because each binding is only tried once.
         let binding: [u8; 32] = self.export("password", [peer, own])?;
         let password = credentials.passwords().find(|password| {
             greeting
@@ -248,8 +249,8 @@ impl ExchangeHandshake {
                 .contains(&exchange_proof(password, &binding))
         });
 
-        // Keys count only if both ends know them: a responder must not agree to what the initiator
-        // will refuse.
+        // Authenticate by host keys only if both ends know the other's key. Otherwise the responder
+        // could accept a session that the initiator then refuses.
         let has_keys = greeting.knows_key && self.knows_key(credentials);
         if password.is_none() && !has_keys {
             return Err(KeyExchangeFailure::Unauthenticated);
@@ -282,7 +283,7 @@ impl ExchangeHandshake {
 
     fn session_id(&self, from: PeerName, to: PeerName) -> Result<PeerName, KeyExchangeFailure> {
         let mut id: [u8; 6] = self.export("session", [from, to])?;
-        // No session ID may look like ESP.
+        // Clear the top bit, so that a session ID is never mistaken for the SPI of an ESP packet.
         id[0] &= 0x7f;
         PeerName::from_bytes(&id).ok_or(KeyExchangeFailure::Invalid)
     }

@@ -1,11 +1,15 @@
-//! Key exchange between two weave peers: TLS 1.3, one flight a message, over a channel that may
-//! lose, repeat and reorder them (wire.md 14.2). No I/O. Its random bytes come from the operating
-//! system, but decide neither a step nor the length of a message, so a simulation repeats.
+//! Key exchange between two weave peers, using TLS 1.3 over a channel that may lose, repeat and
+//! reorder messages (wire.md 14.2). Each message is a `Flight`: the TLS records that one end sends
+//! in a row. `KeyExchange` is the state machine for one peer, and does no I/O.
+//!
+//! Random bytes come from the operating system. They affect neither the sequence of steps nor the
+//! length of any message, so simulations remain deterministic.
 //!
 //! # States
 //! As the *initiator*, a host has sent `hello`, has sent `proof`, or pauses after a failure. As the
-//! *responder* it has sent `reply`. Only the host with the higher name can be both: it gives up its
-//! own attempt when the peer's has succeeded, because a `hello` may be stale.
+//! *responder*, it has sent `reply`. Only the host with the higher name can be in both roles at
+//! once. It keeps its own attempt until the peer's has succeeded, because the peer's `hello` may be
+//! stale.
 //!
 //! # Invariants
 //! - An attempt gives each end at most one agreement, the responder first.
@@ -33,15 +37,16 @@ use self::handshake::{ExchangeHandshake, ExchangeNames, KeyExchangeFailure};
 
 /// Time after which the initiator first repeats a flight. It doubles with each repetition.
 const FIRST_RETRY: Duration = Duration::from_millis(250);
-/// Longest interval between repetitions. The responder always uses it, to learn whether the
-/// initiator is still there.
+/// Longest interval between retransmissions. The responder always retransmits at this interval, to
+/// learn whether the initiator is still there.
 const MAX_RETRY: Duration = Duration::from_secs(4);
 /// Time after the latest `hello` at which a responder gives up.
 const RESPONDER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Minimum interval between the handshakes that a peer can cause.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Means by which this host authenticates itself and its peers. The default accepts nobody.
+/// Credentials with which this host authenticates itself and its peers. The default value rejects
+/// every peer.
 #[derive(Clone, Default)]
 pub struct ExchangeCredentials {
     /// `None` once the roster is locked.
@@ -49,7 +54,7 @@ pub struct ExchangeCredentials {
     host: Option<Arc<roster::Credentials>>,
     /// Key of a Kubernetes node.
     node_key: Option<SecretKey>,
-    /// Peers of its cluster, once they are known.
+    /// Nodes of the Kubernetes cluster, once they are known.
     nodes: Option<Arc<NodeList>>,
 }
 
@@ -68,8 +73,8 @@ impl ExchangeCredentials {
         credentials
     }
 
-    /// Adds the key of a Kubernetes node, and the list that peers must be on besides knowing the
-    /// password.
+    /// Adds this Kubernetes node's key and the list of nodes. Peers must then be on that list, in
+    /// addition to knowing the password.
     #[must_use]
     pub fn with_nodes(self, key: SecretKey, nodes: Option<Arc<NodeList>>) -> Self {
         Self {
@@ -79,7 +84,7 @@ impl ExchangeCredentials {
         }
     }
 
-    /// Returns whether only host keys count: the roster is locked.
+    /// Returns whether the roster is locked, so that only host keys authenticate peers.
     #[must_use]
     pub fn has_host_keys(&self) -> bool {
         self.host.as_ref().is_some_and(|host| host.is_locked())
@@ -113,7 +118,7 @@ impl Flight {
     }
 }
 
-/// The four flights of an attempt in their order, and its premature end.
+/// The four flights of a handshake, in order, and the message that aborts it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum FlightKind {
@@ -121,7 +126,7 @@ enum FlightKind {
     Reply,
     Proof,
     Accept,
-    /// The attempt has failed at the sender, or is unknown there.
+    /// The sender's side of the attempt has failed, or the sender does not know the attempt.
     Abort,
 }
 
@@ -146,8 +151,8 @@ pub(crate) struct KeyAgreement {
     pub(crate) theirs: SessionParameters,
     pub(crate) sleeve_key: SessionKey,
     pub(crate) esp_secret: SessionKey,
-    /// Session IDs of the packets that are sent, and of those that arrive. Their first bit is
-    /// clear.
+    /// Session IDs for outgoing and incoming packets, in that order. The top bit of each is clear,
+    /// which distinguishes the packets from ESP.
     pub(crate) session_ids: (PeerName, PeerName),
     /// Number by which both ends know the session.
     pub(crate) tag: u32,
@@ -183,7 +188,8 @@ pub(crate) struct KeyExchange {
     names: ExchangeNames,
     initiator: Option<Initiator>,
     responder: Option<Responder>,
-    /// Last flight of the latest attempt that this host has accepted, in case it gets lost.
+    /// Final flight of the latest attempt that this host has accepted. It is kept for
+    /// retransmission, in case it was lost.
     accepted: Option<Flight>,
     /// Earliest time at which a `hello` causes another handshake.
     next_handshake: Now,
@@ -200,8 +206,8 @@ impl KeyExchange {
         }
     }
 
-    /// Returns whether an exchange is in progress. One that the peer has begun may end without an
-    /// agreement.
+    /// Returns whether an exchange is in progress. An exchange that the peer has started may end
+    /// without an agreement.
     pub(crate) fn is_running(&self) -> bool {
         self.initiator.is_some() || self.responder.is_some()
     }
@@ -358,7 +364,8 @@ impl KeyExchange {
 
         self.next_handshake = now + HANDSHAKE_INTERVAL;
         if self.initiator.is_some() && self.names.own < self.names.peer {
-            // This host's attempt wins, and the peer may have missed it.
+            // Both ends have started an attempt, and this host wins because it has the lower name.
+            // Resend its flight, which the peer may have missed.
             return Ok(self.initiate(credentials).into_iter().collect());
         }
 

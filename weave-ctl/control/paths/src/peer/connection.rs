@@ -1,7 +1,7 @@
 //! A peer's mesh connection. It contributes an address, a quick route for messages, and the means
 //! to open a TCP stream for frames (wire.md 14.1).
 //!
-//! `PeerMeshConnection` holds what is known about it. The methods of `WeavePeer` here report the
+//! `PeerMeshConnection` stores what is known about it. The methods of `WeavePeer` here report the
 //! connection as established once a direct path works, close it if none does for too long, and fall
 //! back to a TCP stream where UDP is blocked.
 
@@ -27,15 +27,15 @@ use crate::{
     VxlanProtection, feature,
 };
 
-/// Longest time without a direct path. Then the connection is closed, and dialled again.
+/// Time without a direct path after which the connection is closed and dialled again.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest time without any reply in a partial mesh, where gossip and floods of other hosts depend
-/// on the neighbour.
+/// Time without any reply after which the connection is closed in a partial mesh. It is shorter,
+/// because other hosts depend on this neighbour for gossip and floods.
 const PARTIAL_MESH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Age of a connection at which no unicast from before it is still on its way.
+/// Age of a connection at which all unicasts sent before it was opened must have arrived.
 const SETTLED: Duration = Duration::from_secs(5);
-/// Time, beyond two round trips, for which only unicasts must arrive before the connection counts
-/// as dead.
+/// The connection counts as dead if the peer's messages arrive only through other peers for this
+/// long, plus two round trips.
 const BYPASSED: Duration = Duration::from_millis(600);
 /// Interval between attempts to open a stream.
 const STREAM_RETRY: Duration = Duration::from_secs(3);
@@ -55,11 +55,11 @@ pub(super) struct PeerMeshConnection {
     pub(super) remote: SocketAddr,
     pub(super) is_outbound: bool,
     pub(super) is_over_udp: bool,
-    /// Route to that address, with the port of unencrypted VXLAN.
+    /// Route to the remote address, using the port of unencrypted VXLAN.
     pub(super) underlay: UnderlayState,
     pub(super) implementation: Option<String>,
     pub(super) ipv6_prefix: Option<String>,
-    /// Number of routers on the way, if there are few.
+    /// Number of routers between the two hosts, if it is small enough to be measured.
     pub(super) routers: Option<u8>,
     pub(super) hop_count: HopCount,
     /// Whether the peer has asked for a stream, and so has given up UDP.
@@ -73,7 +73,8 @@ pub(super) struct PeerMeshConnection {
 }
 
 impl PeerMeshConnection {
-    /// Returns whether an address needs its interface, which the VXLAN device cannot select.
+    /// Returns whether either address is link-local. Such an address is only valid with a
+    /// particular interface, which the VXLAN device cannot select.
     pub(super) fn is_link_local(&self) -> bool {
         is_link_local(self.local) || is_link_local(self.remote.ip())
     }
@@ -140,7 +141,8 @@ impl WeavePeer {
         cx.host.connected.insert(self.name);
         cx.host.is_stale = true;
 
-        // The accepting end of TCP learns the port from the first probe.
+        // Only the dialling end knows the peer's UDP port. The end that accepted a TCP connection
+        // waits, and learns the port from the first probe.
         if (new.outbound || new.is_over_udp) && theirs.has_sleeve {
             self.try_address(cx, new.remote);
         }
@@ -149,8 +151,8 @@ impl WeavePeer {
 
     /// Asks for the route of a new connection.
     ///
-    /// With a route, this host answers heartbeats, and the peer then sends frames. So the request
-    /// must follow the tables that make the kernel accept them.
+    /// Call this only after sending the tables that make the kernel accept the peer's frames. Once
+    /// there is a route, this host answers heartbeats, and the peer starts sending frames.
     pub(crate) fn request_route(&self, host: &mut LocalHostState) {
         let Some(connection) = self.tcp() else { return };
 
@@ -188,7 +190,7 @@ impl WeavePeer {
         }
     }
 
-    /// Returns the connection, if it is one in TCP.
+    /// Returns the connection if it runs over TCP.
     pub(super) fn tcp(&self) -> Option<&PeerMeshConnection> {
         self.connection
             .as_ref()
@@ -222,10 +224,12 @@ impl WeavePeer {
         self.on_message(cx, message);
     }
 
-    /// Handles a message that has arrived through others. That means the peer has lost the
-    /// connection, for example by moving, and this end would send its answers into a dead one until
-    /// TCP gives up. A relay could replay unicasts, so the connection is probed before it is
-    /// closed.
+    /// Handles a message that was relayed by other peers.
+    ///
+    /// If there is a connection, this suggests that the peer has lost it, for example by changing
+    /// its address. This host would keep replying on the dead connection until TCP times out, so it
+    /// closes the connection. It probes the connection first, because a relay could be replaying
+    /// old messages.
     pub(crate) fn on_unicast(&mut self, cx: &mut PathContext<'_>, message: PathMessage) {
         let now = cx.now();
         if let Some(connection) = self
@@ -254,8 +258,8 @@ impl WeavePeer {
         self.on_message(cx, message);
     }
 
-    /// Reports the connection as established once a direct path answers, and closes it if none does
-    /// for long.
+    /// Reports the connection as established once a direct path answers, and closes it if no direct
+    /// path works for too long.
     pub(super) fn watch_connection(&mut self, cx: &mut PathContext<'_>) {
         let Some(connection) = &mut self.connection else {
             return;
@@ -284,7 +288,8 @@ impl WeavePeer {
             return cx.host.out.push(PathOutput::Close(connection.id, error));
         }
 
-        // The kernel of a frozen daemon keeps acknowledging, so TCP notices nothing.
+        // Close the connection to a frozen daemon. TCP would not notice, because the peer's kernel
+        // keeps acknowledging.
         if cx.mesh.is_partial()
             && let Some(since) = self.prober.silent_since()
             && cx
@@ -296,8 +301,8 @@ impl WeavePeer {
         }
     }
 
-    /// Returns whether sleeve's UDP has been tried at the address of the TCP connection, and works
-    /// nowhere.
+    /// Returns whether UDP is unavailable for a peer with a TCP connection: either there is no
+    /// sleeve, or UDP has been tried and works at no address.
     pub(super) fn lacks_udp(&self, host: &LocalHostState) -> bool {
         let Some(connection) = self.tcp() else {
             return false;
@@ -314,8 +319,8 @@ impl WeavePeer {
         !self.has_sleeve(host) || (self.prober.in_use.direct.is_none() && is_tried && has_failed)
     }
 
-    /// Asks for a stream if sleeve is needed and has no UDP. With encryption it is always needed,
-    /// for fragments of others.
+    /// Requests a TCP stream if sleeve is needed but UDP does not work. With encryption, sleeve is
+    /// always needed, because it relays fragments for other hosts.
     pub(super) fn seek_stream(&mut self, cx: &mut PathContext<'_>) {
         let has_vxlan = self
             .prober
@@ -347,7 +352,8 @@ impl WeavePeer {
     pub(super) fn on_stream_request(&mut self, now: Now) {
         if let Some(connection) = &mut self.connection {
             connection.is_stream_requested = true;
-            // This end offers a ticket once it has seen the need too.
+            // Probe now instead of sending a ticket. This end offers one only after its own probes
+            // have failed too.
             self.prober.check_in_use(now);
         }
     }

@@ -33,10 +33,10 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Shortest interval between corrections of the kernel's path MTU.
 const CORRECTION_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Route that the host follows for one address of the peer.
+/// The underlay route to one address of the peer, which the host watches for changes.
 pub(super) struct UnderlayState {
     pub(super) id: SessionId,
-    /// The address, with the port of VXLAN.
+    /// The peer's address, with its VXLAN port.
     pub(super) remote: SocketAddr,
     pub(super) route: Option<UnderlayRoute>,
     /// Reason why there is no route, or why probes cannot be sent.
@@ -63,13 +63,20 @@ pub(super) struct TunnelHandover {
     until: Now,
 }
 
-/// Returns the properties of a route whose change makes it necessary to probe all paths again.
-fn route_key(route: &UnderlayRoute) -> (u32, Option<u32>, bool) {
-    (
-        route.ifindex,
-        route.vxlan_ifindex,
-        route.bypass.is_allowed(),
-    )
+/// The properties of a route that affect probing. If they change, all paths are probed again.
+#[derive(PartialEq, Eq)]
+struct RouteKey {
+    ifindex: u32,
+    vxlan_ifindex: Option<u32>,
+    may_bypass: bool,
+}
+
+fn route_key(route: &UnderlayRoute) -> RouteKey {
+    RouteKey {
+        ifindex: route.ifindex,
+        vxlan_ifindex: route.vxlan_ifindex,
+        may_bypass: route.bypass.is_allowed(),
+    }
 }
 
 impl WeavePeer {
@@ -139,7 +146,7 @@ impl WeavePeer {
         };
 
         underlay.problem = match result {
-            // The MTU search draws its own conclusion.
+            // An oversized probe is not a fault. The MTU search notices that it gets no reply.
             Ok(()) | Err(SendError::TooBig) => None,
             Err(SendError::Other(error)) => Some(Fallback::SendFailed {
                 address: underlay.remote.ip(),
@@ -165,7 +172,7 @@ impl WeavePeer {
         }
     }
 
-    /// Returns the route of a path, if the host follows it.
+    /// Returns the underlay route of a path, if the host is watching that route.
     pub(super) fn route_of(&self, id: PathId) -> Option<&UnderlayRoute> {
         let underlay = if id.is_kernel() {
             self.underlay()?
@@ -220,8 +227,8 @@ impl WeavePeer {
         }
     }
 
-    /// Describes a path for the kernel. Without a route it is not usable, but the peer may already
-    /// send on it.
+    /// Describes a path for the kernel. A path without a route is included as unusable, because the
+    /// peer may already send on it.
     pub(super) fn fast_path(&self, host: &LocalHostState, id: PathId) -> Option<FastPath> {
         let underlay = self.underlay()?;
         let route = underlay.route.as_ref();
@@ -237,7 +244,8 @@ impl WeavePeer {
                 .and_then(|route| route.vxlan_ifindex)
                 .unwrap_or_default(),
             mtu: mtu.into(),
-            // No probe shows that fragments arrive, and the VXLAN device does not fragment IPv6.
+            // Leave oversized packets to sleeve. No probe checks that IP fragments arrive, and the
+            // VXLAN device does not fragment IPv6.
             mtu_limited: host.config.has_sleeve && (underlay.remote.is_ipv6() || mtu < host.mtu()),
             encrypted: self.is_encrypted,
             tunnel: match id {
@@ -251,7 +259,7 @@ impl WeavePeer {
         })
     }
 
-    /// Keeps the tunnel in use beyond its session, which is about to be replaced.
+    /// Keeps using the current tunnel for a while, although its session is about to be replaced.
     pub(super) fn start_handover(&mut self, cx: &PathContext<'_>) {
         if let Some(id @ PathId::Esp(_)) = self.prober.in_use.frames
             && self
@@ -276,8 +284,8 @@ impl WeavePeer {
         }
     }
 
-    /// Handles the arrival of a large probe by sleeve. The VXLAN device believes every ICMP error,
-    /// so a forged one may be what holds the fast path back.
+    /// Corrects the kernel's path MTU after a large probe has got through over sleeve. The VXLAN
+    /// device believes every ICMP error, so a forged error may be limiting the fast path.
     pub(super) fn correct_path_mtu(
         &mut self,
         cx: &mut PathContext<'_>,
@@ -285,14 +293,14 @@ impl WeavePeer {
         size: u16,
     ) -> Option<()> {
         let bytes = u32::from(size) + self.overhead(PathId::Udp(address));
-        let is_held_back = self
+        let is_limited = self
             .prober
             .iter()
             .any(|(id, path)| id.is_kernel() && (path.mtu.is_suspect() || path.mtu.is_limited()));
 
         let id = self.underlay()?.id;
         let underlay = self.underlay_mut(id)?;
-        if is_held_back
+        if is_limited
             && underlay.remote.ip() == address.ip()
             && underlay.next_correction <= cx.now()
         {

@@ -5,9 +5,9 @@
 //!
 //! # States
 //! A peer is *reachable* while the mesh can carry messages to it. Otherwise it has no session, and
-//! its addresses are kept for [`LINGER`] in case its daemon is restarting. An unencrypted peer
-//! lasts only as long as its connection. In a partial mesh, any other lasts only as long as one end
-//! has frames for the other.
+//! its addresses are kept for [`LINGER`] in case its daemon is restarting. The state of an
+//! unencrypted peer is dropped with its connection. In a partial mesh, the state of a peer without
+//! a connection is dropped once neither end has frames for the other.
 //!
 //! # Invariants
 //! - Frames take a path only after a reply has validated it.
@@ -48,12 +48,12 @@ use crate::sleeve::headers::{MAX_PAYLOAD, SleeveHeaders};
 use crate::sleeve::{PathState, SleeveLimits, SleeveTransport};
 use crate::{PathOutput, SleeveCommand};
 
-/// Time for which an unreachable peer is remembered. Routers keep a mapping about as long.
+/// Time for which an unreachable peer is remembered. NAT routers keep a mapping for about as long.
 const LINGER: Duration = Duration::from_secs(30);
 /// Time for which the end with the higher name waits for the other's keepalive.
 const KEEPALIVE_SLACK: Duration = Duration::from_secs(2);
-/// Maximum length of a packet on a TCP stream, in bytes. The receiver can decrypt only whole
-/// packets.
+/// Maximum length of a packet on a TCP stream, in bytes. It is limited because the receiver must
+/// wait for a whole packet before it can decrypt any of it.
 const STREAM_PAYLOAD: u16 = 16 << 10;
 /// UDP payload that fits every path that carries IPv6, in bytes.
 const SAFE_PAYLOAD: u16 = 1232;
@@ -68,13 +68,14 @@ pub(crate) enum FramePrivacy {
 /// State of one peer.
 pub(crate) struct WeavePeer {
     name: PeerName,
-    /// Whether this host has the lower name, and so acts where only one end should.
+    /// Whether this host has the lower name. The leader takes the actions that only one end should
+    /// take.
     is_leader: bool,
     pub(crate) is_encrypted: bool,
     short_id: Option<ShortId>,
     /// Time at which the peer is forgotten; `None` while it is reachable.
     pub(crate) expires: Option<Now>,
-    /// Time under which the peer is listed in the queue of timers.
+    /// Deadline under which the peer is currently listed in the timer queue.
     pub(crate) deadline: Option<Now>,
     connection: Option<PeerMeshConnection>,
     sessions: PeerSessions,
@@ -157,7 +158,7 @@ impl WeavePeer {
             || (self.is_encrypted && (self.tcp().is_none() || self.needs_relay(now)))
     }
 
-    /// Releases all that the data path holds for the peer.
+    /// Releases all of the peer's resources in the data path.
     pub(crate) fn close(mut self, host: &mut LocalHostState) {
         self.disconnect(host);
         self.end_sessions(host);
@@ -180,7 +181,7 @@ impl WeavePeer {
         }
     }
 
-    /// Does all that is due, and leaves the next deadline in the clock.
+    /// Does all work that is due, and records the next deadline in `cx.clock`.
     pub(crate) fn advance(&mut self, cx: &mut PathContext<'_>) {
         self.short_id = cx.mesh.short_id_of(self.name);
         if self.sessions.current.is_some() {
@@ -192,7 +193,7 @@ impl WeavePeer {
             self.survey(cx);
             self.send_due_probes(cx);
 
-            // A round of probes may have concluded an MTU search.
+            // Select again, because the probes above may have concluded an MTU search.
             self.select(cx.now());
             self.maintain_tunnels(cx);
             self.finish_handover(cx);
@@ -247,11 +248,11 @@ impl WeavePeer {
             .min(MAX_PAYLOAD)
     }
 
-    /// Returns what sleeve's threads need to know.
+    /// Returns the addresses, size limits and transport that sleeve's threads use for this peer.
     fn sleeve_state(&self, host: &LocalHostState) -> PathState {
         let in_use = self.prober.in_use;
-        // Unencrypted frames are accepted only from this address, and the peer may be the first to
-        // validate it.
+        // Fall back to any known address, even if it is not validated yet. Sleeve accepts
+        // unencrypted frames only from `remote`, and the peer may start sending first.
         let remote = in_use
             .direct
             .or(in_use.sleeve)
@@ -277,7 +278,8 @@ impl WeavePeer {
                 path.mtu.expected(),
                 self.sleeve_payload(path.mtu.expected()),
             ),
-            // Containers keep the MTU that they had through the relay.
+            // Keep the full MTU, which containers already had through the relay, but limit the size
+            // of the UDP packets.
             Some((_, path)) => (
                 SleeveTransport::MtuLimited,
                 full,
@@ -404,7 +406,8 @@ impl WeavePeer {
         cx.host.is_stale |= before != self.adjacency;
         if before.overlay != self.adjacency.overlay {
             self.overlay_since = cx.now();
-            // A peer that leaves the topology loses its fast path a moment before its session.
+            // Don't log changes for a peer that has left the topology. It loses its fast path just
+            // before its session, which would look like a fallback.
             if cx.mesh.peer(self.name).is_some() {
                 self.log_overlay_change(cx, before.overlay);
             }

@@ -1,5 +1,5 @@
-//! Probes on the wire: each leaves by the transport that it tests, and so does its reply (wire.md
-//! 14.4).
+//! Sends and receives probes. A probe and its reply both use the transport that is being tested
+//! (wire.md 14.4).
 //!
 //! The prober decides when to probe; this module sends the probes and handles those that arrive.
 //! Each carries a token made from the session's secret and a small payload, by which the receiver
@@ -22,11 +22,11 @@ use crate::{KernelCommand, PathCommand, PathOutput, SleeveCommand, heartbeat};
 
 /// Token bit that marks a reply on the fast path, whose heartbeats have no field for that.
 const REPLY: u32 = 1 << NONCE_BITS;
-/// Token bit that is set on the fast path if the request went by stack bypass, or with NAT-T.
+/// Token bit that is set on the fast path if the request used stack bypass or NAT-T.
 const VARIANT: u32 = REPLY << 1;
 /// Token bit that marks a hop-count probe in sleeve. The remaining bits are the TTL of the request.
 const HOP_COUNT: u32 = VARIANT;
-/// Number of bits that a token carries. The others must match the session's secret.
+/// Number of payload bits in a token. The remaining bits must match the session's secret.
 const PAYLOAD_BITS: u32 = NONCE_BITS + 2;
 
 impl PeerSession {
@@ -136,7 +136,8 @@ impl WeavePeer {
             .fast_path(cx.host, id)
             .filter(|path| path.vxlan_ifindex != 0)?;
         if u32::from(size) > path.mtu {
-            // The next hop in the kernel's map would refuse it.
+            // The next hop in the kernel's map would reject a probe of this size, so mark this next
+            // hop as a separate one under test.
             path.usable = false;
             path.mtu = size.into();
         }
@@ -181,8 +182,8 @@ impl WeavePeer {
             }
             self.learn_address(cx, address);
             if !self.is_encrypted {
-                // The reply releases the peer's held frames, so sleeve must accept their source
-                // first.
+                // Make sleeve accept this source address before replying, because the reply causes
+                // the peer to send the frames that it has buffered.
                 self.update_sleeve(cx.host);
             }
         }
@@ -207,7 +208,8 @@ impl WeavePeer {
                 self.on_hop_count(address, payload as u8)
             }
             PathId::Udp(address) => self.on_udp_reply(cx, address, payload, probe.observed),
-            // Beyond the first relay, the two directions may take different routes.
+            // A reply may return through a different relay from its probe, so offer it to all relay
+            // paths. Only the path that sent this nonce accepts it.
             PathId::Relay(_) => {
                 let relays: Vec<_> = self
                     .prober
@@ -241,7 +243,8 @@ impl WeavePeer {
         if !was_working {
             cx.host.mark_validated(address.ip());
             self.surveys.bring_forward();
-            // The new address may have replaced the old one.
+            // Check the paths in use, because the peer may have moved from its old address to this
+            // one.
             self.prober.check_in_use(cx.now());
         }
         if size > 0 {
@@ -251,7 +254,7 @@ impl WeavePeer {
         let Some(path) = self.prober.get_mut(id) else {
             return;
         };
-        let is_news = std::mem::replace(&mut path.observed, observed) != observed;
+        let has_changed = std::mem::replace(&mut path.observed, observed) != observed;
         let is_awaiting_reply = path.is_awaiting_reply();
         if !self.is_encrypted || self.tcp_at(address).is_none() {
             return;
@@ -261,13 +264,15 @@ impl WeavePeer {
             return;
         };
         let is_translated = observed.is_some_and(|seen| seen.ip() != connection.local);
-        if is_translated && (is_news || connection.hop_count == HopCount::Due) {
+        if is_translated && (has_changed || connection.hop_count == HopCount::Due) {
             connection.hop_count = HopCount::Running;
-            // The replies show how many routers lie between this host and one beyond its NAT.
+            // Send probes with low TTLs. The replies show how many routers lie between this host
+            // and a host outside its NAT.
             for ttl in LOW_TTLS {
                 self.send_with_ttl(cx.host, address, ttl);
             }
-            // None of them may arrive. The reply to this probe shows that the count is over.
+            // All of those probes may be dropped, so follow them with a normal one. Its reply ends
+            // the count.
             self.prober.check(cx.now(), id);
         } else if !is_translated || !is_awaiting_reply {
             connection.hop_count = HopCount::Done;
@@ -311,7 +316,8 @@ impl WeavePeer {
         if payload & REPLY != 0 {
             self.prober.on_reply(cx.now(), id, payload & (REPLY - 1));
         } else {
-            // Each end decides on stack bypass for its own direction.
+            // Reply with plain VXLAN even to a bypass probe, because each end decides on stack
+            // bypass for its own direction.
             let back = if id == PathId::Bypass {
                 PathId::Vxlan
             } else {
@@ -334,7 +340,8 @@ impl WeavePeer {
         if source == underlay.remote.ip() {
             return true;
         }
-        // A peer has one address here. If its stack translates that, stack bypass is of no use.
+        // Only one address is tracked per peer, so ignore a different source on a bypass probe. If
+        // the peer's stack translates its address, stack bypass is unusable anyway.
         if heartbeat.kind == Heartbeat::BYPASS || source.is_ipv4() != underlay.remote.is_ipv4() {
             return false;
         }

@@ -1,12 +1,12 @@
 //! Hole punching: both ends exchange their addresses, and probe them at the same time (wire.md
-//! 14.4).
+//! 14.4). `HolePunching` tracks the attempts and pauses for one peer.
 //!
 //! # States
-//! A host that wants a direct path, or a better one, *calls* until the peer is ready. Both then
-//! make an *attempt*, which is followed by a pause that doubles each time.
+//! A host that wants a direct path, or a better one, sends `Call` messages until the peer answers
+//! `Ready`. Both then make an *attempt*, which is followed by a pause that doubles each time.
 //!
 //! # Invariants
-//! - No probe reaches the peer's router before the peer has opened it.
+//! - No probe reaches the peer's NAT router before the peer has opened a port in it.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::host::{LocalHostState, PathContext};
 use crate::message::{Nat, PathMessage, PunchCandidates, PunchStep};
 use crate::prober::PathId;
 
-/// Time that TCP gets to connect an idle pair.
+/// Delay before hole punching to a peer without traffic, which gives TCP time to connect first.
 const IDLE_DELAY: Duration = Duration::from_secs(3);
 /// Longest wait for this host's reflexive address and low TTL.
 const GATHERING_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,10 +33,11 @@ const ATTEMPT: Duration = Duration::from_millis(1500);
 /// Pause after the first attempt. A probe that reaches a Linux NAT router before the peer behind it
 /// has opened the port blocks that port for 30 s, and each further probe prolongs that.
 const FIRST_PAUSE: Duration = Duration::from_secs(35);
-/// Number of times that the pause doubles with traffic, and without.
+/// Maximum number of times that the pause doubles while there is traffic.
 const ACTIVE_DOUBLINGS: u32 = 3;
+/// Maximum number of times that the pause doubles while there is no traffic.
 const IDLE_DOUBLINGS: u32 = 6;
-/// Limit for a peer's messages, each of which may name new addresses.
+/// Rate limit for a peer's hole-punching messages, because each can name new addresses to probe.
 const MESSAGES: RefillRate = RefillRate {
     burst: 9,
     every: Duration::from_secs(1),
@@ -50,7 +51,7 @@ pub(super) struct HolePunching {
     /// Number of attempts before the latest.
     repetitions: u32,
     next_call: Now,
-    /// Earliest time at which a silent neighbour is sought at its other addresses.
+    /// Earliest time at which to probe the other addresses of a neighbour that has gone silent.
     next_search: Now,
     unanswered_calls: u32,
     theirs: Option<Nat>,
@@ -85,8 +86,8 @@ impl WeavePeer {
         self.punching.resume(now);
     }
 
-    /// Probes all known addresses of a neighbour that has gone silent under traffic. No call would
-    /// reach it.
+    /// Probes all known addresses of a neighbour that has gone silent despite traffic. Normal hole
+    /// punching would not work, because its messages use the silent connection.
     pub(super) fn seek_silent_neighbour(&mut self, cx: &PathContext<'_>) {
         let now = cx.now();
         let is_silent = self
@@ -107,7 +108,7 @@ impl WeavePeer {
         }
     }
 
-    /// Calls the peer if the pair lacks a good direct path.
+    /// Sends a `Call` message to start hole punching, if there is no good direct path to the peer.
     pub(super) fn seek_direct_path(&mut self, cx: &mut PathContext<'_>) {
         if !self.is_encrypted || cx.host.gatherer.is_hidden || !self.has_sleeve(cx.host) {
             return;
@@ -188,7 +189,7 @@ impl WeavePeer {
         cx.host.lacks_address |= cx.host.gatherer.nat() == Nat::None;
         if step == PunchStep::Call {
             if self.punching.awaits_gathering(cx) {
-                // The peer calls again.
+                // Ignore the call for now. The peer will repeat it.
                 return;
             }
             let ttl = cx.host.gatherer.low_ttl();

@@ -1,11 +1,11 @@
 //! Release of a session that neither end uses, in a partial mesh (wire.md 14.9).
 //!
-//! A host knows only what it sends, so both ends have to agree: an idle one says so, and the other
-//! releases the session if it is idle too.
+//! A host only knows about the traffic that it sends, so both ends have to agree. An idle host
+//! sends `Idle`, and its peer releases the session if it is idle too.
 //!
 //! # Invariants
-//! - A released session accepts frames for as long as a replaced one does, so those that cross the
-//!   messages are not lost.
+//! - A released session still accepts frames for as long as a replaced session would, so frames
+//!   in flight during the release are not lost.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use super::WeavePeer;
 use crate::host::PathContext;
 use crate::message::PathMessage;
 
-/// Age at which a session may be offered for release. The responder of a key exchange has yet to
-/// get the first frame.
+/// Minimum age at which a session is offered for release. A new session looks idle to the responder
+/// of the key exchange until the first frame arrives.
 const MIN_AGE: Duration = Duration::from_secs(10);
-/// Interval between offers, which may get lost.
+/// Interval at which the offer to release a session is repeated, in case it was lost.
 const REPEAT: Duration = Duration::from_secs(60);
 
 impl WeavePeer {
@@ -25,7 +25,7 @@ impl WeavePeer {
         self.has_connection() || cx.host.wants_session(cx.mesh, self.name)
     }
 
-    /// Returns whether nothing is left for which the peer has to be remembered.
+    /// Returns whether the peer can be forgotten, because it has no session and none is wanted.
     pub(crate) fn is_spent(&self, cx: &PathContext<'_>) -> bool {
         self.sessions.is_empty() && !self.is_wanted(cx)
     }
@@ -70,7 +70,8 @@ impl WeavePeer {
     /// Handles a probe in a session that this host does not have.
     pub(super) fn on_unknown_session(&mut self, cx: &mut PathContext<'_>) {
         if self.sessions.current.is_none() && !self.is_wanted(cx) {
-            // No key exchange of this host will tell the peer.
+            // This host won't start a key exchange, so tell the peer explicitly that the session is
+            // gone.
             self.send(cx.host, PathMessage::Released);
         }
         self.sessions.on_unknown_session(cx.now());

@@ -16,11 +16,12 @@ use crate::prober::quality::{MAX_OUTCOMES, MIN_OUTCOMES, ROUND_TRIPS};
 use crate::prober::{PathId, PathsInUse, ProbedPath, Prober};
 use crate::ranking::{self, PathChoice, PathContender};
 
-/// Number of relays that are compared. As many again may be down.
+/// Number of live relays that are compared. The table may contain the same number of failed relays
+/// in addition.
 const MAX_RELAYS: usize = 3;
 /// Number of bytes by which the fast path's MTU may fall short of sleeve's.
 const MTU_TOLERANCE: u16 = 128;
-/// First and longest interval between surveys.
+/// Initial interval between surveys. It doubles up to `MAX_SURVEY_INTERVAL`.
 const MIN_SURVEY_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_SURVEY_INTERVAL: Duration = Duration::from_secs(160);
 
@@ -32,7 +33,8 @@ pub(super) struct PathChoices {
     frames: PathChoice,
 }
 
-/// Schedule of the *surveys*, which measure all routes side by side while frames take a poor one.
+/// Schedule of surveys. A survey measures all routes side by side, and runs while frames take a
+/// poor route.
 #[derive(Debug, Default)]
 pub(super) struct SurveySchedule {
     latest: Option<Now>,
@@ -52,8 +54,8 @@ fn cost(path: &ProbedPath) -> Duration {
     path.quality.recent().unwrap_or_default() + ranking::LOSS_WEIGHT * path.quality.certain_loss()
 }
 
-/// Returns whether a path of the kernel carries much less than sleeve does, which suggests a fault
-/// of its own.
+/// Returns whether a kernel path has a much smaller MTU than sleeve, which suggests a fault
+/// specific to that path.
 pub(super) fn is_too_narrow(prober: &Prober, path: &ProbedPath) -> bool {
     let direct = prober.in_use.direct.and_then(|id| prober.get(id));
     let by_sleeve = direct
@@ -73,7 +75,8 @@ fn is_eligible(prober: &Prober, id: PathId) -> bool {
     };
 
     match id {
-        // Floods take the stack, and a firewall there must be obeyed.
+        // Use stack bypass only if plain VXLAN works too. Floods still go through the network
+        // stack, and a firewall there must not be evaded.
         PathId::Bypass => {
             let stack_mtu = prober
                 .get(PathId::Vxlan)
@@ -83,7 +86,8 @@ fn is_eligible(prober: &Prober, id: PathId) -> bool {
         PathId::Vxlan | PathId::Esp(_) => {
             path.mtu.found().is_some() && !is_too_narrow(prober, path)
         }
-        // A stream hides loss from the probes, but not from the containers.
+        // Use TCP only as a last resort. It hides packet loss from the probes, so it would rank too
+        // well, while containers still suffer from that loss.
         PathId::Tcp => prober.in_use.direct.is_none(),
         PathId::Udp(_) | PathId::Relay(_) => true,
         PathId::Mesh => false,
@@ -137,8 +141,8 @@ impl WeavePeer {
         }
     }
 
-    /// Probes the public addresses of a neighbour on a private network. The replies may show this
-    /// host's own.
+    /// Probes the public addresses of a neighbour on a private network. The replies may reveal this
+    /// host's own public address.
     pub(crate) fn try_public_addresses(&mut self, cx: &PathContext<'_>) {
         for address in cx.mesh.addresses_of(self.name) {
             if !is_private(address.ip()) && cx.host.gatherer.may_probe(&address) {
@@ -168,7 +172,7 @@ impl WeavePeer {
             .collect();
         for address in addresses {
             let id = PathId::Udp(address);
-            // NAT may have replaced the port.
+            // If another port works at the same IP address, NAT has probably replaced this one.
             let is_superseded =
                 best.is_some_and(|best| best != address && best.ip() == address.ip());
             let is_known = self
@@ -197,7 +201,8 @@ impl WeavePeer {
         !is_sound && (self.tcp().is_none() || self.prober.is_active(now))
     }
 
-    /// Removes relays that are gone, and adds some while the direct path is missing or in question.
+    /// Removes relays that are gone, and adds new ones while the direct path is missing or losing
+    /// probes.
     pub(super) fn list_relays(&mut self, cx: &PathContext<'_>) {
         let is_needed = self.needs_relay(cx.now());
         let name = self.name;
@@ -244,7 +249,8 @@ impl WeavePeer {
         }
     }
 
-    /// Starts a survey if one is due. They become rarer, unless the path in use gets much worse.
+    /// Starts a survey if one is due. The interval between surveys grows, unless the path in use
+    /// gets much worse.
     pub(super) fn survey(&mut self, cx: &PathContext<'_>) -> Option<()> {
         let now = cx.now();
         let id = self.prober.in_use.frames?;
@@ -260,7 +266,8 @@ impl WeavePeer {
                 .working_paths()
                 .any(|(_, path)| path.quality.loss_percent() > 0)
         {
-            // Only new samples displace the losses of a path that was left.
+            // A preferred path was abandoned and has losses on record. Take enough new samples to
+            // replace them all.
             MAX_OUTCOMES
         } else if self.prober.get(id)?.quality.certain_loss() > 0 {
             2 * MIN_OUTCOMES
@@ -325,8 +332,8 @@ impl WeavePeer {
             .collect()
     }
 
-    /// Selects the best address, then the best path of sleeve, then the best path of all. While
-    /// none works, the last one stays selected: it may be the first to recover.
+    /// Selects the best UDP address, then the best path for sleeve, then the best path overall. If
+    /// no path works, the previous one stays selected, because it may be the first to recover.
     pub(super) fn select(&mut self, now: Now) {
         let before = self.prober.in_use;
         let mut choices = std::mem::take(&mut self.choices);

@@ -1,5 +1,8 @@
 //! The sessions of a peer, and their renewal (wire.md 14.2).
 //!
+//! A `PeerSession` is one set of keys and settings that both daemons have agreed on. `PeerSessions`
+//! stores the sessions that overlap during a renewal.
+//!
 //! # States
 //! The responder of a key exchange keeps the new session *pending* until a probe shows that the
 //! initiator has it too. It is then *current*, and the one that it replaces is *retired* for
@@ -27,16 +30,17 @@ use crate::{KernelCommand, NewConnection, SessionId, SleeveCommand};
 
 /// Time for which a replaced session is kept, for packets that are still on their way.
 const LINGER: Duration = Duration::from_secs(10);
-/// Maximum number of such sessions.
+/// Maximum number of replaced sessions to keep.
 const MAX_RETIRED: usize = 4;
-/// Bits that are set in each tag. All tokens then have the same length in JSON, so that a
-/// simulation repeats.
+/// Bits that are forced on in each session tag. All tokens then have the same length in JSON, which
+/// keeps simulations deterministic.
 const TAG_BITS: u32 = 0xc000_0000;
 /// Age below which no session is renewed, so that a lasting fault causes no storm of handshakes.
 const MIN_AGE: Duration = Duration::from_secs(1);
 /// Time that a renewal may take before the session ends. The peer's daemon may be restarting.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(90);
-/// Time for which the end with the higher name waits for the other to renew by age.
+/// Extra time that the end with the higher name waits before renewing an old session, so that
+/// normally only the other end does.
 const FOLLOWER_DELAY: Duration = Duration::from_secs(2);
 
 /// Keys and settings that a pair of daemons has agreed on.
@@ -47,7 +51,7 @@ pub(super) struct PeerSession {
     pub(super) theirs: SessionParameters,
     /// `None` without encryption.
     pub(super) tunnels: Option<SessionTunnels>,
-    /// Path state that sleeve's threads got last.
+    /// Path state most recently sent to sleeve's threads.
     pub(super) state: PathState,
     pub(super) since: Now,
     /// Time at which the session ends; set once it has to be renewed.
@@ -58,7 +62,7 @@ pub(super) struct PeerSession {
 pub(super) struct PeerSessions {
     pub(super) current: Option<PeerSession>,
     pending: Option<PeerSession>,
-    /// Each with the time at which it ends, oldest first.
+    /// Replaced sessions and their expiry times, oldest first.
     retired: Vec<(SessionId, Now)>,
     exchange: KeyExchange,
 }
@@ -96,8 +100,8 @@ impl PeerSessions {
         }
     }
 
-    /// Handles a probe in a session that this host does not have. Unless it is a late one, the two
-    /// ends disagree.
+    /// Handles a probe for an unknown session. Shortly after a renewal this is just a late probe.
+    /// Otherwise the two ends disagree about the session, so it is renewed.
     pub(super) fn on_unknown_session(&mut self, now: Now) {
         if self
             .current
@@ -217,7 +221,8 @@ impl WeavePeer {
                 FOLLOWER_DELAY
             };
             let due = (since + delay).saturating_add(cx.host.config.rekey_after);
-            // With a very short lifetime, no tunnel would ever be validated.
+            // Give a tunnel time to come up before renewing. With a very short key lifetime, no
+            // tunnel would ever be validated otherwise.
             let is_too_early = self.awaits_tunnel(cx.host) && !cx.clock.has_reached(since + LINGER);
             if !cx.clock.has_reached(due) || is_too_early {
                 return false;
@@ -283,7 +288,8 @@ impl WeavePeer {
         self.drop_pending(cx.host);
         if agreement.is_initiator {
             self.adopt(cx, session);
-            // This tells the responder, even if no other path works.
+            // Probe through the mesh, so that the responder sees the new session in use even if no
+            // other path works.
             self.prober.check(cx.now(), PathId::Mesh);
         } else {
             self.sessions.pending = Some(session);
@@ -316,7 +322,8 @@ impl WeavePeer {
         if let Some(connection) = &mut self.connection
             && connection.hop_count == HopCount::Running
         {
-            // Replies in the replaced session are no longer recognised.
+            // Restart the hop count, because replies in the replaced session are no longer
+            // recognised.
             connection.hop_count = HopCount::Due;
         }
 
@@ -338,7 +345,8 @@ impl WeavePeer {
         }
     }
 
-    /// Replaces keys that rest only on the password, now that the cluster has host keys.
+    /// Replaces session keys that were authenticated only by the password, now that the cluster has
+    /// host keys.
     pub(crate) fn reauthenticate(&mut self, cx: &mut PathContext<'_>) {
         self.drop_pending(cx.host);
         self.sessions.exchange = KeyExchange::new(cx.host.config.name, self.name);
@@ -362,7 +370,7 @@ impl WeavePeer {
         self.forget_paths_of_session();
     }
 
-    /// Removes the paths that end with a session, and has the others validated again.
+    /// Removes the paths that belong to a session, and marks the remaining paths for revalidation.
     pub(super) fn forget_paths_of_session(&mut self) {
         self.handover = None;
         self.prober

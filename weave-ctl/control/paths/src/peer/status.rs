@@ -1,4 +1,7 @@
-//! A peer's paths in the report and in the log.
+//! Describes a peer's paths for the report and the log.
+//!
+//! The methods here build a `PathStatus` and the rows of the path table. Most of them work out an
+//! explanation for the user, such as the `Fallback` that says why the fast path is not in use.
 
 use std::time::Duration;
 
@@ -16,7 +19,7 @@ use crate::prober::{PathId, ProbedPath};
 use crate::sleeve::SLEEVE;
 use crate::{FASTDP, PathStatus, StackBypass};
 
-/// Silence on all paths, beyond two round trips, after which none is reported as working.
+/// If no path answers for this long, plus two round trips, the peer is reported as failing.
 const SILENCE: Duration = Duration::from_secs(2);
 
 fn problem(path: Option<&ProbedPath>) -> HeartbeatProblem {
@@ -112,7 +115,7 @@ impl WeavePeer {
         }
     }
 
-    /// Explains why the fast path takes this host's stack, or UDP.
+    /// Explains why the fast path goes through this host's network stack, or uses NAT-T.
     fn detour(&self) -> Option<String> {
         match self.selected()? {
             PathId::Esp(Encapsulation::Udp) => Some(
@@ -209,8 +212,8 @@ impl WeavePeer {
     }
 
     pub(crate) fn table(&self) -> Vec<PathEntry> {
-        // The tunnel of a handover has no row. Its successor stands in, or the address that both
-        // use.
+        // During a handover, the old tunnel has no row in the table. Mark the new tunnel as
+        // selected instead, or else the UDP address that both tunnels use.
         let selected = self
             .selected()
             .filter(|id| self.prober.get(*id).is_some())

@@ -1,10 +1,11 @@
-//! The ESP tunnels of a session (wire.md 14.6).
+//! The ESP tunnels of a session (wire.md 14.6). `SessionTunnels` tracks one tunnel for native ESP
+//! and one for NAT-T.
 //!
 //! # States
-//! The *leader*, the end with the lower name, picks a validated path as the *anchor*. Each end
-//! prepares to decrypt there, and says so in its probes on that path. Once both have, the tunnel is
-//! activated and enters the table of paths. NAT-T follows only if native ESP fails, because its
-//! socket slows sleeve down.
+//! The *leader*, the end with the lower name, picks a validated path as the *anchor*, whose
+//! addresses the tunnels use. Each end prepares to decrypt, and announces that in its probes on the
+//! anchor. Once both have done so, the tunnel is activated and enters the table of paths. NAT-T is
+//! only tried if native ESP fails, because its socket slows sleeve down.
 //!
 //! # Invariants
 //! - A session has one anchor, and opens each tunnel at most once, so no key is ever installed
@@ -34,12 +35,12 @@ fn decrypting_bit(encapsulation: Encapsulation) -> u8 {
     }
 }
 
-/// Returns the bit that says "I never will".
+/// Returns the bit that says "I cannot use this tunnel".
 fn refusing_bit(encapsulation: Encapsulation) -> u8 {
     decrypting_bit(encapsulation) << 2
 }
 
-/// Returns the bit that says "I can encrypt, and so reply".
+/// Returns the bit that says "I can encrypt, so I can answer probes in this tunnel".
 fn encrypting_bit(encapsulation: Encapsulation) -> u8 {
     decrypting_bit(encapsulation) << 4
 }
@@ -55,7 +56,8 @@ enum TunnelStage {
     Lost,
 }
 
-/// Path whose addresses the tunnels use: one in UDP, or the TCP connection as [`PathId::Mesh`].
+/// The path whose addresses the tunnels use. It is a UDP path, or [`PathId::Mesh`] for the
+/// addresses of the TCP connection.
 pub(super) struct TunnelAnchor {
     pub(super) path: PathId,
     pub(super) remote: SocketAddr,
@@ -69,9 +71,10 @@ pub(super) struct SessionTunnels {
     pub(super) anchor: Option<TunnelAnchor>,
     native: TunnelStage,
     udp: TunnelStage,
-    /// Bits that the peer has sent.
+    /// Tunnel status bits that the peer has sent in its probes.
     theirs: u8,
-    /// Path on which they came last.
+    /// Path on which the peer last sent status bits. If the peer is the leader, this is the anchor
+    /// that it has chosen.
     proposed: Option<PathId>,
     /// Whether the kernel has been told that there will be no tunnel.
     is_abandoned: bool,
@@ -116,7 +119,8 @@ impl SessionTunnels {
         self.slot(encapsulation).is_some() && self.theirs & encrypting_bit(encapsulation) != 0
     }
 
-    /// Returns the bits for a probe on this path.
+    /// Returns the tunnel status bits to send in a probe on `path`. They are zero except on the
+    /// anchor.
     pub(super) fn bits(&self, path: PathId) -> u8 {
         if self
             .anchor
@@ -326,8 +330,8 @@ impl WeavePeer {
         Some(())
     }
 
-    /// Returns whether a new session would get better tunnels. The kernel does not follow a change
-    /// of address.
+    /// Returns whether a new session would get better tunnels. A tunnel's addresses are fixed, so
+    /// moving it to a better path requires a new session.
     fn is_anchor_outdated(&self, host: &LocalHostState) -> bool {
         let Some(anchor) = self.tunnels().and_then(|tunnels| tunnels.anchor.as_ref()) else {
             return false;

@@ -1,16 +1,16 @@
-//! A peer's table of paths, and the one prober that tests them all (wire.md 14.4). It knows nothing
-//! about how a probe is sent.
+//! A peer's table of paths, and the `Prober` that tests them all in the same way (wire.md 14.4).
+//! The prober only decides when to probe. Its caller sends each `ProbeRequest`.
 //!
 //! # States
 //! A path is *validating* until its first reply, and then *working*. Lost probes make it *blocked*
 //! if it has never worked, and *failed* otherwise. Any reply makes it work again.
 //!
 //! # Invariants
-//! - Time alone loses no probe. The peer must have answered two later ones in turn, on any path,
-//!   much as in RACK (RFC 8985). So a busy or restarting daemon causes no fallback, while its
-//!   kernel may still forward.
-//! - Without traffic, only the paths in use and those that are down get probes, the latter ever
-//!   more rarely.
+//! - A timeout alone never counts a probe as lost. The peer must first have answered two later
+//!   probes in sequence, on any path, much as in RACK (RFC 8985). A busy or restarting daemon
+//!   therefore causes no fallback while its kernel may still be forwarding.
+//! - Without traffic, only the paths in use and the paths that are down are probed. Probes on a
+//!   path that is down become less and less frequent.
 
 mod mtu_search;
 mod path;
@@ -33,8 +33,8 @@ use crate::clock::DeadlineClock;
 use crate::gatherer::MAX_CANDIDATES;
 use crate::{TrafficSample, TrafficSource};
 
-/// Maximum number of UDP addresses in a table: those of one attempt at hole punching, and some that
-/// probes have come from.
+/// Maximum number of UDP addresses in a table. There is room for the candidates of one
+/// hole-punching attempt, plus a few source addresses of incoming probes.
 const MAX_ADDRESSES: usize = 2 * MAX_CANDIDATES + 4;
 /// Number of bits in the nonce of a probe.
 pub(crate) const NONCE_BITS: u32 = 22;
@@ -42,11 +42,13 @@ pub(crate) const NONCE_BITS: u32 = 22;
 const INTERVAL: Duration = Duration::from_millis(200);
 /// Longest interval while frames wait for a path.
 const URGENT_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval on an idle path. Routers forget a mapping after 30 s or more.
+/// Probe interval on an idle path. It keeps NAT mappings alive, which last at least 30 s.
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(25);
-/// Shortest interval on a path that is down, and the longest with and without traffic.
+/// Shortest probe interval on a path that is down.
 const MIN_RETRY: Duration = Duration::from_secs(1);
+/// Longest probe interval on a path that is down, while there is traffic for the peer.
 const MAX_ACTIVE_RETRY: Duration = Duration::from_secs(30);
+/// Longest probe interval on a path that is down, while the peer is idle.
 const MAX_IDLE_RETRY: Duration = Duration::from_secs(300);
 /// Time after the latest frame for which a peer counts as active.
 const ACTIVE: Duration = Duration::from_secs(10);
@@ -59,9 +61,9 @@ const OUTAGE: Duration = Duration::from_secs(1);
 pub(crate) struct PathsInUse {
     /// Path of the containers' frames.
     pub(crate) frames: Option<PathId>,
-    /// Path of whatever sleeve sends, such as fragments for others.
+    /// Path for everything that sleeve sends, including fragments relayed for other hosts.
     pub(crate) sleeve: Option<PathId>,
-    /// Best address in UDP.
+    /// Best direct UDP path.
     pub(crate) direct: Option<PathId>,
 }
 
@@ -90,11 +92,12 @@ impl PathsInUse {
 pub(crate) struct ProbeRequest {
     pub(crate) path: PathId,
     pub(crate) nonce: u32,
-    /// Length of the inner packet that it stands for, in bytes; 0 for the smallest.
+    /// Inner packet size that the probe tests, in bytes; 0 for a minimal probe.
     pub(crate) size: u16,
 }
 
-/// Probe that has been answered.
+/// An answered probe. It proves that the peer was responsive, so that earlier unanswered probes can
+/// be counted as lost.
 #[derive(Debug, Clone, Copy)]
 struct WitnessProbe {
     sent_at: Now,
@@ -116,8 +119,8 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
-    /// Creates a table that has only [`PathId::Mesh`]. The end with the shorter `keepalive` probes
-    /// idle paths for both.
+    /// Creates a table that contains only [`PathId::Mesh`]. The two ends use different values for
+    /// `keepalive`, so that only the end with the shorter interval has to probe idle paths.
     pub(crate) fn new(now: Now, keepalive: Duration) -> Self {
         let mut mesh = ProbedPath::new(now);
         mesh.wanted_at = None;
@@ -197,12 +200,13 @@ impl Prober {
         self.traffic_at.is_some_and(|at| now < at + ACTIVE)
     }
 
-    /// Returns the time since which the peer has owed a reply, and has given none on any path.
+    /// Returns when the peer went silent: the time of the first probe since its last reply on any
+    /// path.
     pub(crate) fn silent_since(&self) -> Option<Now> {
         self.silent_since
     }
 
-    /// Probes a path now, and again until that is answered.
+    /// Probes a path now, and repeats the probe until it is answered.
     pub(crate) fn check(&mut self, now: Now, id: PathId) {
         if let Some(path) = self.get_mut(id) {
             path.want_probe(now);
@@ -232,7 +236,7 @@ impl Prober {
         }
     }
 
-    /// Uses no path until it has answered again.
+    /// Takes all paths out of use until they have answered a probe again.
     pub(crate) fn revalidate(&mut self) {
         self.in_use = PathsInUse::default();
         for path in self.paths.values_mut().filter(|path| path.is_working()) {
@@ -257,8 +261,8 @@ impl Prober {
         }
     }
 
-    /// Handles a hint that the MTU has shrunk. Anyone can forge an ICMP error, so it only brings a
-    /// test forward.
+    /// Handles a hint that the MTU has shrunk. Anyone can forge an ICMP error, so the hint only
+    /// triggers an earlier MTU test.
     pub(crate) fn on_too_big(&mut self) {
         self.sleeve_traffic.record_too_big();
     }
@@ -267,7 +271,8 @@ impl Prober {
     pub(crate) fn on_request(&mut self, now: Now, id: PathId) {
         let is_detour = id.relay().is_some() && self.in_use.sleeve.is_some_and(PathId::is_direct);
         if id == PathId::Mesh || is_detour {
-            // The peer misses replies. Probes from this end may be what opens a NAT again.
+            // A probe by this route means that the peer gets no replies on the direct path. Probe
+            // from this end too, which may reopen a NAT mapping.
             self.check_in_use(now);
         } else if let Some(path) = self.get_mut(id) {
             let is_first = path.heard_at.replace(now).is_none();
@@ -318,7 +323,8 @@ impl Prober {
     ) -> Vec<ProbeRequest> {
         let now = clock.now;
         if self.silent_since.is_some() && !self.is_reply_owed() {
-            // The path that owed the reply has been removed, and only a reply ends the silence.
+            // The path with the unanswered probe has been removed. Probe the paths in use, because
+            // only a reply resets `silent_since`.
             self.check_in_use(now);
         }
 
@@ -419,7 +425,8 @@ impl Prober {
                 path.want_probe(now.max(path.probed_at + INTERVAL / 2));
             }
 
-            // Sleeve ignores ICMP errors, so it shows whether the kernel believes a false one.
+            // Test sleeve's MTU for comparison. Sleeve ignores ICMP errors, so the result shows
+            // whether the kernel has believed a false one.
             if needs_sleeve_mtu && self.in_use.direct == Some(*id) {
                 path.mtu.check();
             }
@@ -448,8 +455,8 @@ impl Prober {
         scheduled.into_iter().chain(path.wanted_at).min()
     }
 
-    /// Returns the interval between rounds on a path that is not down. It grows while the peer is
-    /// silent, which may be overloaded.
+    /// Returns the interval between probe rounds on a path that is not down. It grows while the
+    /// peer is silent, because the peer may be overloaded.
     fn repeat_interval(&self, now: Now, id: PathId, path: &ProbedPath) -> Duration {
         let round_trip = path
             .quality
@@ -468,7 +475,7 @@ impl Prober {
         };
 
         let backoff = match id {
-            // The mesh never fails, and seldom loses a message.
+            // Back off quickly, because the mesh never counts as failed and seldom loses a message.
             PathId::Mesh => MIN_RETRY.saturating_mul(path.unanswered),
             _ if self.is_active(now) => silence / 4,
             _ => silence,
@@ -489,7 +496,8 @@ impl Prober {
             (true, true) => (downtime / 4, MAX_ACTIVE_RETRY),
             (true, false) => (downtime / 4, URGENT_INTERVAL),
             (false, true) => (downtime / 2, MAX_IDLE_RETRY),
-            // Frames without a path may not even be counted.
+            // Keep retrying fairly often. The peer may only look idle because frames without a path
+            // are not counted as traffic.
             (false, false) => (downtime / 4, 4 * URGENT_INTERVAL),
         };
 

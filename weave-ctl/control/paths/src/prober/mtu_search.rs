@@ -1,16 +1,16 @@
-//! MTU discovery for one path, by probes alone (RFC 8899). Sizes are those of inner IP packets, in
-//! bytes.
+//! MTU discovery for one path, using only probes (RFC 8899). `MtuSearch` chooses the probe sizes
+//! and evaluates the replies. All sizes are inner IP packet sizes, in bytes.
 //!
 //! # States
-//! Between tests the search is *idle*. A test *checks* the known size. If that fails, or a larger
-//! one arrives, it *searches*.
+//! Between tests the search is *idle*. A test first *checks* the known MTU. If a probe of that size
+//! is lost, or a larger one arrives, the test *searches* for the new MTU.
 //!
 //! # Invariants
 //! - A round counts only if the small probe that follows it was answered, so an outage lowers no
 //!   MTU.
 //! - Each round tries the ceiling, so that random loss cannot keep a good path below it.
 
-/// A path that carries less is of no use.
+/// Smallest usable MTU. A path with a smaller one is not used.
 const FLOOR: u16 = 256;
 /// Number of sizes that a round of the search tries below the ceiling.
 const SIZES: u16 = 4;
@@ -32,7 +32,8 @@ struct MtuTestRun {
 /// MTU of one path.
 #[derive(Debug, Default)]
 pub(crate) struct MtuSearch {
-    /// Limit of the containers and the route; 0 for a path that carries any size.
+    /// Largest size worth testing, given the containers' MTU and the route. 0 means that the path
+    /// carries any size and needs no test.
     ceiling: u16,
     found: Option<u16>,
     test: Option<MtuTestRun>,
@@ -44,7 +45,7 @@ impl MtuSearch {
         self.found
     }
 
-    /// Returns that result, or the ceiling before there is one.
+    /// Returns the MTU found by the latest test, or the ceiling if no test has finished yet.
     pub(crate) fn expected(&self) -> u16 {
         self.found.unwrap_or(self.ceiling).max(FLOOR)
     }
@@ -84,7 +85,8 @@ impl MtuSearch {
         }
     }
 
-    /// Handles the reply to a probe of this size; 0 is a small one.
+    /// Handles the reply to a probe of this size. A size of 0 means the small probe that ends each
+    /// round.
     pub(crate) fn on_reply(&mut self, size: u16) {
         if size > 0 && size >= self.ceiling {
             self.found = Some(self.ceiling);
@@ -149,7 +151,7 @@ impl MtuTestRun {
         };
 
         let lower = self.lower();
-        // A size above the bound has arrived, so the bound came from random loss.
+        // If a size above the upper bound has arrived, that bound came from random loss. Reset it.
         let upper = if lower > upper { ceiling } else { upper };
         let upper = self
             .tried
@@ -170,7 +172,8 @@ mod tests {
 
     use super::*;
 
-    /// Runs a test on a path with this MTU, which also loses the sized probes of one round.
+    /// Runs a test on a simulated path with this MTU. The path also drops the large probes of round
+    /// `bad_round`.
     fn measure(search: &mut MtuSearch, mtu: u16, bad_round: usize) {
         search.check();
         for round in 0..25 {
@@ -201,8 +204,10 @@ mod tests {
         let mut search = MtuSearch::default();
         search.set_ceiling(1416);
         measure(&mut search, 1416, usize::MAX);
+
         search.check();
         let sent: Vec<u16> = (0..50).flat_map(|_| search.next_round()).collect();
+
         assert_eq!(sent, [1416]);
         assert_eq!(search.found(), Some(1416));
     }

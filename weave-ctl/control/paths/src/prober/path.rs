@@ -1,4 +1,7 @@
-//! One row of a peer's table of paths, and the probes that are under way on it.
+//! One row of a peer's table of paths.
+//!
+//! `PathId` identifies a path by its transport and address. `ProbedPath` tracks the probes in
+//! flight on that path, and derives its health from their replies and losses.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -14,10 +17,10 @@ use crate::sleeve::SleeveRoute;
 
 /// Number of probes whose replies are still recognised.
 const MAX_IN_FLIGHT: usize = 48;
-/// Number of losses in a row that fail a path. They take less time than a container's TCP needs for
-/// its third retransmission.
+/// Number of consecutive lost probes after which a path counts as down. This takes less time than a
+/// container's TCP connection needs to reach its third retransmission.
 pub(super) const MAX_LOSSES: u32 = 4;
-/// The same for a path on which losses are usual.
+/// Higher limit on consecutive lost probes, for paths that are known to be lossy and for TCP.
 const MAX_EXCUSED_LOSSES: u32 = 14;
 
 /// Identifies a path to one peer.
@@ -29,7 +32,8 @@ pub(crate) enum PathId {
     Udp(SocketAddr),
     Tcp,
     Relay(PeerName),
-    /// The mesh's messages. They carry no frames, but show whether the peer's daemon answers.
+    /// Probes sent as mesh messages. This path carries no frames, but shows whether the peer's
+    /// daemon responds.
     Mesh,
 }
 
@@ -87,7 +91,8 @@ pub(super) struct InFlightProbe {
     round: u64,
     pub(super) sent_at: Now,
     pub(super) size: u16,
-    /// Whether it can no longer count as lost.
+    /// Whether this probe must not be counted as lost, because it was counted already, was excused,
+    /// or tests the MTU.
     is_settled: bool,
 }
 
@@ -97,22 +102,22 @@ pub(crate) struct ProbedPath {
     pub(crate) health: PathHealth,
     pub(crate) quality: PathQuality,
     pub(crate) mtu: MtuSearch,
-    /// Whether the address is unconfirmed. Probes to it are few, and are not repeated after a
-    /// failure.
+    /// Whether the address is only a candidate. Such an address gets few probes, and is not retried
+    /// after it has failed.
     pub(crate) is_guess: bool,
-    /// Address from which the peer sees this host's probes come.
+    /// Source address of this host's probes, as the peer sees it.
     pub(crate) observed: Option<SocketAddr>,
     /// Time of the latest reply.
     pub(crate) answered_at: Option<Now>,
-    /// Time of the latest reply, or request of the peer.
+    /// Time of the latest reply or probe from the peer.
     pub(super) heard_at: Option<Now>,
     pub(super) probed_at: Now,
     pub(super) down_since: Now,
-    /// Time for which a probe has been asked.
+    /// Time at which an explicitly requested probe is due.
     pub(super) wanted_at: Option<Now>,
     /// Number of replies that a survey still needs.
     pub(super) samples_needed: u32,
-    /// First round whose reply ends the repetitions.
+    /// While this is set, probes are repeated until this round or a later one is answered.
     pub(super) awaited: Option<u64>,
     /// Number of rounds since the latest reply.
     pub(super) unanswered: u32,
@@ -163,12 +168,13 @@ impl ProbedPath {
         self.unanswered > 1
     }
 
-    /// Returns whether probes have been lost since the latest reply. A silent peer loses none.
+    /// Returns whether probes have been lost since the latest reply. Probes to a peer that is
+    /// silent on all paths don't count as lost.
     pub(crate) fn is_losing(&self) -> bool {
         self.losses_in_a_row > 0
     }
 
-    /// Returns whether this is a guess that has long been given up.
+    /// Returns whether this is a candidate address that failed long ago, and can be removed.
     pub(crate) fn is_obsolete(&self, now: Now) -> bool {
         self.is_guess && self.is_down() && self.probed_at + super::KEEPALIVE <= now
     }
@@ -184,7 +190,7 @@ impl ProbedPath {
         self.wanted_at = Some(self.wanted_at.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// Starts a round, and returns the sizes of its probes. The last is small.
+    /// Starts a round of probes, and returns their sizes. The last probe is always a minimal one.
     pub(super) fn start_round(&mut self, now: Now) -> Vec<u16> {
         self.round += 1;
         self.probed_at = now;
@@ -225,7 +231,8 @@ impl ProbedPath {
         let probe = self.in_flight.remove(index)?;
 
         if !self.is_working() {
-            // An outage says nothing about the rate of loss, but the route may be another one now.
+            // Don't count the outage towards the loss rate. Do test the MTU again, because the
+            // route may have changed.
             self.excuse_losses();
             self.health = PathHealth::Working;
             self.mtu.check();
@@ -254,7 +261,7 @@ impl ProbedPath {
         Some(probe)
     }
 
-    /// Keeps the probes so far from counting against the path.
+    /// Prevents the probes sent so far from being counted as lost.
     pub(super) fn excuse_losses(&mut self) {
         self.losses_in_a_row = 0;
         for probe in &mut self.in_flight {
@@ -262,7 +269,7 @@ impl ProbedPath {
         }
     }
 
-    /// Counts the overdue probes that were sent until `horizon` as lost.
+    /// Counts overdue probes as lost, if they were sent no later than `horizon`.
     pub(super) fn count_losses(&mut self, now: Now, id: PathId, horizon: Now) {
         let timeout = 2 * self.quality.recent().unwrap_or_default() + super::INTERVAL / 2;
         for probe in &mut self.in_flight {

@@ -9,13 +9,13 @@ use weave_types::Now;
 pub(crate) const ROUND_TRIPS: usize = 8;
 /// Minimum number of probes before a low loss rate is trusted.
 pub(crate) const MIN_OUTCOMES: u32 = 20;
-/// Number of probes over which the loss is taken.
+/// Number of recent probes over which the loss rate is measured.
 pub(crate) const MAX_OUTCOMES: u32 = u64::BITS;
 
 /// Measurements of one path.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PathQuality {
-    /// Time of sending and round trip, oldest first.
+    /// Send time and round-trip time of the latest answered probes, oldest first.
     round_trips: VecDeque<(Now, Duration)>,
     /// One bit for each of the latest probes, set if it was lost.
     losses: u64,
@@ -46,8 +46,8 @@ impl PathQuality {
         self.round_trips.iter().map(|(_, time)| *time).min()
     }
 
-    /// Returns the shorter of the latest two round trips: a single long one may come from a busy
-    /// processor.
+    /// Returns the shorter of the latest two round-trip times. This filters out a single slow reply
+    /// from a busy processor.
     pub(crate) fn recent(&self) -> Option<Duration> {
         self.round_trips
             .iter()
@@ -89,7 +89,7 @@ impl PathQuality {
         (40_000 * self.losses.count_ones()).isqrt() / self.outcomes.max(1)
     }
 
-    /// Returns the loss that is beyond doubt, in per cent.
+    /// Returns a lower bound for the loss rate in per cent, after allowing for sampling error.
     pub(crate) fn certain_loss(&self) -> u32 {
         self.loss_percent().saturating_sub(self.loss_error())
     }

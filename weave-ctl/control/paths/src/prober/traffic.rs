@@ -1,5 +1,5 @@
-//! The probes that traffic calls for. Their number follows that of the frames, so that light
-//! traffic stays cheap.
+//! Schedules probes in response to traffic. The number of probes is proportional to the number of
+//! frames, so light traffic causes little overhead.
 
 use std::time::Duration;
 
@@ -8,21 +8,23 @@ use weave_types::Now;
 use crate::TrafficSample;
 use crate::clock::DeadlineClock;
 
-/// Time for which frames may be sent without any arriving in return. It exceeds
+/// Time for which frames may go out with none coming back before the path is probed. It must exceed
 /// [`crate::SAMPLE_INTERVAL`].
 const UNANSWERED: Duration = Duration::from_millis(250);
 /// Number of sent frames that justify a probe.
 const FRAMES_PER_PROBE: u64 = 20;
-/// Shortest and longest interval between probes while frames pass in both directions.
+/// Shortest interval between probes while frames flow in both directions.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between probes while only a few frames flow.
 const MAX_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of small frames that justify a full-size probe.
 const FRAMES_PER_MTU_CHECK: u64 = 100;
-/// Shortest interval between full-size probes while frames arrive, and while none do.
+/// Shortest interval between full-size probes while frames are arriving.
 const MTU_INTERVAL: Duration = Duration::from_secs(5);
+/// Shortest interval between full-size probes while large frames get no response.
 const STALLED_MTU_INTERVAL: Duration = Duration::from_secs(1);
-/// Length in bytes that a sample may have for each frame, and once in addition, without a large
-/// frame being likely.
+/// Size in bytes up to which a frame counts as small. A sample probably includes a large frame if
+/// its total exceeds this size per frame, plus one extra frame's worth.
 const SMALL_FRAME: u64 = 200;
 
 /// Probe that is due.

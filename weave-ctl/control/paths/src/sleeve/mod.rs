@@ -1,5 +1,8 @@
-//! Decisions about sleeve, the userspace overlay (wire.md 6), and the types exchanged with its
-//! threads.
+//! Types that the control plane exchanges with the threads of sleeve, the userspace overlay
+//! (wire.md 6).
+//!
+//! The threads are configured with a `SleeveConnection` and a `PathState` per session, and with
+//! `SleeveTables` for forwarding. They report what they observe as `PathEvent`s.
 
 pub mod headers;
 
@@ -15,8 +18,8 @@ use crate::SessionId;
 /// Name of the overlay in the feature `Overlays` (wire.md 7.1).
 pub const SLEEVE: &str = "sleeve";
 
-/// Special frame: a frame between two neighbours for tests of the path. Zero MAC addresses, type
-/// zero (wire.md 6.4). Sent with DF set, except the fragmentation test.
+/// A frame that two neighbours exchange to test their path. Its MAC addresses and EtherType are
+/// zero (wire.md 6.4). All are sent with DF set, except the fragmentation test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpecialFrame {
     /// Heartbeat: 22 bytes.
@@ -45,7 +48,8 @@ pub struct Probe {
     pub is_reply: bool,
     /// Overlay MTU to which the frame is padded, in bytes; 0 for no padding. Receivers ignore it.
     pub mtu: u16,
-    /// State of the sender's ESP tunnels on this path, as bits. The data path only carries them.
+    /// Status bits of the sender's ESP tunnels on this path. The data path passes them on without
+    /// interpreting them.
     pub tunnels: u8,
     /// In a reply over UDP: the source address of the request.
     pub observed: Option<SocketAddr>,
@@ -70,7 +74,7 @@ pub enum SleeveTransport {
     Tcp,
     /// Fragments, through the next hop in [`SleeveTables::relays`].
     Relay,
-    /// Fragments in UDP, as a punched path does not carry full-size packets.
+    /// Fragments over direct UDP, for a hole-punched path that cannot carry full-size packets.
     MtuLimited,
 }
 
@@ -98,8 +102,8 @@ pub enum PathEvent {
         /// Path MTU as known to the kernel, in bytes of IP packet.
         path_mtu: u16,
     },
-    /// The kernel believes that the path has this MTU, perhaps because of a forged ICMP error.
-    /// Tests decide.
+    /// The kernel believes that the path has this MTU. A forged ICMP error could be the cause, so
+    /// the value is tested before it is used.
     MtuHint {
         /// Path MTU in bytes of IP packet.
         path_mtu: u16,
@@ -136,14 +140,14 @@ pub struct SleeveConnection {
     pub remote: PeerName,
     /// Encryption, or `None` for unencrypted packets.
     pub session: Option<SleeveEncryption>,
-    /// After a key exchange: the session IDs that replace the sender's name, in packets that are
-    /// sent and in those that arrive.
+    /// Session IDs for outgoing and incoming packets, in that order. After a key exchange, they
+    /// replace the sender's name in the packet header.
     pub session_ids: Option<(PeerName, PeerName)>,
     /// Unencrypted data is accepted from the neighbour's own IP address only (wire.md 12.14). Off
     /// for Weave Net 2, which may send packets without DF from another address.
     pub strict_source: bool,
-    /// The neighbour passes marks of congestion on to the frames, so packets may have their ECN
-    /// field (wire.md 6.8).
+    /// Whether the neighbour copies congestion marks to the inner frames. Only then may the outer
+    /// packets carry the frames' ECN bits (wire.md 6.8).
     pub ecn: bool,
 }
 
@@ -197,14 +201,14 @@ pub struct SleeveTables {
     /// Peers whose path opens at the first frame. Such a frame is reported as
     /// [`crate::PathInput::Demand`], and waits until the peer is in `unicast`.
     pub on_demand: HashSet<PeerName>,
-    /// Session in which the fragments for each peer leave this host: that with the peer itself, or
-    /// with a relay. Its transport is never [`SleeveTransport::Relay`].
+    /// For each peer, the session in which to send its fragments: the session with that peer
+    /// itself, or with a relay. The session's transport is never [`SleeveTransport::Relay`].
     pub relays: HashMap<PeerName, SessionId>,
     /// Broadcast trees by origin (wire.md 4.4), including the tree of this host. If the BPF
     /// programs are in use, they serve the next hops on the fast path: see `FrameSource`.
     pub floods: HashMap<PeerName, FloodTree>,
-    /// Whether these are one tree, as in a partial mesh. Only then do hosts with keys pass on the
-    /// floods of others.
+    /// Whether all origins share one tree, as in a partial mesh. Hosts with host keys only forward
+    /// other hosts' floods in that case.
     pub shares_tree: bool,
 }
 

@@ -34,8 +34,8 @@ pub const CONTROL_MTU: u8 = 3;
 /// Interval between fragmentation tests, and between MTU provocations: oversized frames that make
 /// the kernel report the path's MTU.
 const TEST_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// Maximum number of tests acknowledged in one second. An MTU search sends about 20 tests; more
-/// must not fill the control connection.
+/// Maximum number of tests to acknowledge per second, so that a flood of tests cannot fill the
+/// control connection. An MTU search needs about 20.
 const MAX_REPLIES: u32 = 100;
 
 /// Action that the caller must carry out.
@@ -71,7 +71,8 @@ pub struct Forwarder {
     /// Time of the next fragmentation test and MTU provocation, or `None` until the path is
     /// established.
     next_tests: Option<Now>,
-    /// Acknowledged tests: start of the current second, and their number since then.
+    /// Rate limit for acknowledgements: the start of the current second, and the number of tests
+    /// received since then.
     replies: (Now, u32),
 }
 
@@ -239,7 +240,8 @@ impl Forwarder {
             });
         }
 
-        // After a change of address or an outage, the path may be another one.
+        // Repeat the tests after a change of address or an outage, because the route may have
+        // changed.
         if self.established() && (outcome.recovered || before != Some(from)) {
             self.start_tests(now, actions);
         }
@@ -292,7 +294,7 @@ impl Forwarder {
         event(self, &mut actions);
 
         if self.search.mtu() < limits.mtu && limits.mtu != u16::MAX {
-            // The path's MTU has decreased. The kernel's fragments may no longer arrive.
+            // The path's MTU has decreased, so test again whether IP fragments still arrive.
             self.fragmentation = false;
             actions.push(ForwarderAction::Send(SpecialFrame::FragmentationTest));
         }
@@ -377,12 +379,15 @@ mod tests {
                 fragmentation: false
             }
         );
+
         assert_eq!(forwarder.next_deadline(), at(0.0));
         assert_eq!(forwarder.tick(at(0.0)), [BEAT]);
         assert_eq!(forwarder.next_deadline(), at(0.5));
+
         assert_eq!(forwarder.on_event(at(0.1), beat(ADDRESS)), [ACK]);
         assert_eq!(forwarder.on_event(at(0.2), beat(ADDRESS)), [], "once only");
         assert!(!forwarder.usable());
+
         let [fragmentation, provocation] = TESTS;
         assert_eq!(
             forwarder.on_control(at(0.3), CONTROL_ACK, &[]),
@@ -398,6 +403,7 @@ mod tests {
             [],
             "once only"
         );
+
         assert_eq!(
             forwarder.on_event(at(0.3), PathEvent::TooBig { path_mtu: 1500 }),
             [test(1438), ForwarderAction::Limits]
@@ -415,6 +421,7 @@ mod tests {
                 fragmentation: true
             }
         );
+
         assert_eq!(forwarder.tick(at(0.5)), [BEAT]);
         let verify = at(0.31) + Duration::from_secs(10);
         assert_eq!(
@@ -422,6 +429,7 @@ mod tests {
             at(10.0),
             "the interval is longer now"
         );
+
         assert_eq!(forwarder.tick(at(10.0)), [BEAT]);
         assert_eq!(forwarder.next_deadline(), verify);
         assert!(forwarder.usable());
@@ -435,11 +443,13 @@ mod tests {
             [],
             "the remote's address is not known"
         );
+
         let wrong_uid = PathEvent::Heartbeat {
             conn_uid: 1,
             from: OTHER_ADDRESS,
         };
         assert_eq!(forwarder.on_event(at(0.1), wrong_uid), []);
+
         assert_eq!(
             forwarder.on_event(at(0.2), beat(ADDRESS)),
             [ForwarderAction::Moved, BEAT, ACK]
@@ -455,6 +465,7 @@ mod tests {
             [ForwarderAction::Established]
         );
         assert!(!forwarder.usable());
+
         let contact = forwarder.on_event(at(0.2), beat(ADDRESS));
         assert!(
             contact.contains(&ForwarderAction::Changed)
@@ -467,6 +478,7 @@ mod tests {
     fn a_heartbeat_from_another_address_starts_the_tests_again() {
         let mut forwarder = running();
         let [fragmentation, provocation] = TESTS;
+
         assert_eq!(
             forwarder.on_event(at(9.0), beat(OTHER_ADDRESS)),
             [
@@ -487,12 +499,14 @@ mod tests {
         forwarder.on_event(at(1.0), beat(ADDRESS));
         forwarder.tick(at(60.95));
         assert!(forwarder.usable());
+
         let silent = forwarder.tick(at(61.0));
         assert!(silent.contains(&ForwarderAction::Changed) && !forwarder.usable());
         assert!(
             forwarder.tick(at(5000.0)).contains(&BEAT),
             "heartbeats are still sent"
         );
+
         let back = forwarder.on_event(at(5001.0), beat(ADDRESS));
         assert!(back.contains(&ForwarderAction::Changed) && forwarder.usable());
         assert!(back.contains(&TESTS[1]), "the path may be another one");
@@ -517,6 +531,7 @@ mod tests {
                 }
             }
         }
+
         let [fragmentation, provocation] = TESTS;
         assert_eq!(
             repeated,
@@ -533,22 +548,25 @@ mod tests {
         );
     }
 
+    fn reply(tag: u8, data: &[u8]) -> [ForwarderAction; 1] {
+        let data = data.to_vec();
+        [ForwarderAction::Control { tag, data }]
+    }
+
     #[test]
     fn acknowledgements_of_tests_are_rate_limited() {
         let mut forwarder = running();
-        let reply = |tag, data: &[u8]| {
-            let data = data.to_vec();
-            [ForwarderAction::Control { tag, data }]
-        };
         assert_eq!(
             forwarder.on_event(at(1.0), PathEvent::FragmentationTest),
             reply(CONTROL_FRAGMENTATION, &[])
         );
+
         let tested = PathEvent::MtuTest { mtu: 59986 };
         assert_eq!(
             forwarder.on_event(at(1.0), tested),
             reply(CONTROL_MTU, &[0xea, 0x52])
         );
+
         let mut flood = 0;
         for _ in 0..10_000 {
             if !forwarder.on_event(at(1.5), tested).is_empty() {
@@ -556,6 +574,7 @@ mod tests {
             }
         }
         assert!(flood < 100);
+
         assert_eq!(
             forwarder.on_event(at(2.5), tested),
             reply(CONTROL_MTU, &[0xea, 0x52])
@@ -567,6 +586,7 @@ mod tests {
         let mut forwarder = dialled();
         forwarder.on_control(at(0.1), CONTROL_FRAGMENTATION, &[]);
         assert!(!forwarder.limits().fragmentation, "no test was sent yet");
+
         let mut forwarder = running();
         for (tag, data) in [
             (0, &[][..]),

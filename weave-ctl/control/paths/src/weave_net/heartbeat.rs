@@ -178,12 +178,14 @@ mod tests {
         assert_eq!(path.tick(at(0.0)), [HeartbeatAction::SendHeartbeat]);
         assert_eq!(path.next_deadline(), at(0.5));
         assert!(!path.usable());
+
         assert_eq!(
             path.on_ack(),
             [HeartbeatAction::Established, HeartbeatAction::Changed]
         );
         assert_eq!(path.on_ack(), [], "once only");
         assert!(path.usable());
+
         assert_eq!(path.tick(at(0.5)), [HeartbeatAction::SendHeartbeat]);
         assert_eq!(path.next_deadline(), at(10.0));
     }
@@ -203,6 +205,7 @@ mod tests {
         ] {
             assert_eq!(path.on_heartbeat(at(0.1), bad), []);
         }
+
         assert_eq!(
             path.on_heartbeat(at(0.1), good(ADDRESS)),
             [HeartbeatAction::SendAck]
@@ -215,11 +218,13 @@ mod tests {
         let mut path = HeartbeatPath::new(at(0.0), UID, ADDRESS);
         path.on_ack();
         path.on_heartbeat(at(1.0), good(ADDRESS));
+
         assert!(
             path.tick(at(60.9))
                 .contains(&HeartbeatAction::SendHeartbeat)
         );
         assert!(path.usable());
+
         assert!(path.tick(at(61.0)).contains(&HeartbeatAction::Changed));
         assert!(!path.usable());
         assert_eq!(path.problem(), Some(HeartbeatProblem::TimedOut));
@@ -228,6 +233,7 @@ mod tests {
                 .contains(&HeartbeatAction::SendHeartbeat),
             "heartbeats are still sent"
         );
+
         assert_eq!(
             path.on_heartbeat(at(201.0), good(ADDRESS)),
             [HeartbeatAction::Changed]
@@ -239,6 +245,7 @@ mod tests {
     fn a_heartbeat_from_another_address_moves_the_path() {
         let mut path = HeartbeatPath::new(at(0.0), UID, ADDRESS);
         let other_address = IpAddr::from([172, 31, 9, 9]);
+
         assert_eq!(
             path.on_heartbeat(at(0.1), good(other_address)),
             [HeartbeatAction::Moved, HeartbeatAction::SendAck]
@@ -250,6 +257,7 @@ mod tests {
     fn frame_lengths_above_16_bits_wrap() {
         let bytes = crate::heartbeat::packet((1, 2), UID, 65535, 0);
         assert_eq!(bytes[30..32], [0, 13]);
+
         let mut path = HeartbeatPath::new(at(0.0), UID, ADDRESS);
         let heartbeat = ReceivedHeartbeat {
             frame_len: 65549,

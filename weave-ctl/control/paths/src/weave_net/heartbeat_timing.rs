@@ -6,7 +6,7 @@
 //! heartbeat), and it is *healthy* (heartbeats arrive here).
 //!
 //! # Invariants
-//! - The path is usable exactly when both hold.
+//! - The path is usable exactly when both are true.
 //! - An established path stays established.
 //! - A next heartbeat is always scheduled, so a failed path can recover.
 
@@ -35,7 +35,7 @@ pub(crate) struct HeartbeatTiming {
 /// Result of [`HeartbeatTiming::on_heartbeat`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HeartbeatOutcome {
-    /// First heartbeat on this path: to be acknowledged, once.
+    /// This is the first heartbeat on the path, which is the only one that must be acknowledged.
     pub(crate) first: bool,
     /// The path was unhealthy before this heartbeat.
     pub(crate) recovered: bool,
@@ -147,6 +147,7 @@ mod tests {
     fn a_new_path_times_out_after_one_minute() {
         let mut timing = HeartbeatTiming::new(at(0.0));
         timing.on_heartbeat(at(1.0));
+
         assert_eq!(unhealthy_at(&mut timing, at(60.9)), None);
         assert_eq!(unhealthy_at(&mut timing, at(1000.0)), Some(at(61.0)));
     }
@@ -155,8 +156,10 @@ mod tests {
     fn heartbeats_to_all_neighbours_are_due_together() {
         let mut early = HeartbeatTiming::new(at(1.0));
         let mut late = HeartbeatTiming::new(at(1.13));
+
         early.tick(at(1.0));
         late.tick(at(1.13));
+
         assert_eq!(early.next_deadline(), late.next_deadline());
         assert!(late.next_deadline() > at(1.13));
     }

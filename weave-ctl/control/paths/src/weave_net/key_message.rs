@@ -7,7 +7,8 @@ const CONTROL_KEY: u8 = 1;
 /// Length of the message, in bytes.
 const PADDED_LEN: usize = 64;
 
-/// Reads a control message; `None` if it is malformed or has another subject.
+/// Parses a key announcement. Returns `None` if the control message is malformed or of another
+/// kind.
 #[must_use]
 pub fn decode(tag: u8, data: &[u8]) -> Option<KeyParameters> {
     if tag != CONTROL_KEY || data.len() != PADDED_LEN {
@@ -39,6 +40,7 @@ mod tests {
             spi: 0x0102_0304,
         };
         let data = [vec![7_u8; 32], vec![1, 2, 3, 4], vec![0; 28]].concat();
+
         assert_eq!(decode(1, &data), Some(key));
         assert_eq!(decode(2, &data), None);
         assert_eq!(decode(1, &data[..36]), None);

@@ -1,5 +1,5 @@
-//! Liveness check of sleeve, for as long as it carries frames. The tests are those of the path MTU,
-//! which Weave Net acknowledges over TCP (wire.md 6.7). Pure state machine.
+//! Checks that sleeve still works while it carries frames. It reuses the path MTU tests, which
+//! Weave Net acknowledges over TCP (wire.md 6.7). Pure state machine.
 //!
 //! # States
 //! The path is *idle* without traffic, and *tested* with it. It has *failed* after
@@ -17,8 +17,8 @@ use weave_types::Now;
 const INTERVAL: Duration = Duration::from_millis(300);
 /// Interval between tests of a path that has failed.
 const RETRY: Duration = Duration::from_secs(1);
-/// Number of tests in a row without an acknowledgement at which the path has failed, 1.8 s after
-/// the first.
+/// Number of consecutive unacknowledged tests after which the path has failed. The last one is sent
+/// 1.8 s after the first.
 const MAX_UNANSWERED: u8 = 7;
 
 /// Tests of one path.
@@ -48,8 +48,8 @@ impl LivenessCheck {
         self.due.get_or_insert(now);
     }
 
-    /// Treats the path as failed until a test has arrived: what has broken the fast path may have
-    /// broken it too.
+    /// Treats the path as failed until a test is acknowledged. Whatever broke the fast path may
+    /// have broken sleeve too.
     pub(crate) fn mark_suspect(&mut self, now: Now) {
         self.unanswered = MAX_UNANSWERED;
         self.due = Some(now);
@@ -62,7 +62,8 @@ impl LivenessCheck {
         }
     }
 
-    /// Returns whether a test has to be sent. `is_in_use`: frames go by sleeve.
+    /// Returns whether a test must be sent now. `is_in_use` says whether frames currently go over
+    /// sleeve.
     pub(crate) fn tick(&mut self, now: Now, is_in_use: bool) -> bool {
         if self.due.is_none_or(|due| now < due) {
             return false;
@@ -84,17 +85,20 @@ impl LivenessCheck {
 mod tests {
     use super::*;
 
+    /// Runs the next timer, and returns its time if a test was sent.
+    fn run(liveness: &mut LivenessCheck) -> Option<Now> {
+        let now = liveness.next_deadline()?;
+        liveness.tick(now, true).then_some(now)
+    }
+
     #[test]
     fn a_path_is_tested_while_it_has_traffic_or_has_failed() {
         let mut liveness = LivenessCheck {
             mtu: 1400,
             ..LivenessCheck::default()
         };
-        let run = |liveness: &mut LivenessCheck| {
-            let now = liveness.next_deadline()?;
-            liveness.tick(now, true).then_some(now)
-        };
         assert_eq!(run(&mut liveness), None);
+
         liveness.on_traffic(Now::ZERO);
         let mut last = None;
         for _ in 0..10 {
@@ -106,8 +110,10 @@ mod tests {
             }
         }
         assert_eq!(last, Some(Duration::from_millis(1800)));
+
         liveness.on_acknowledged(1399);
         assert!(liveness.has_failed() && run(&mut liveness).is_some());
+
         liveness.on_acknowledged(1400);
         assert!(
             !liveness.has_failed()

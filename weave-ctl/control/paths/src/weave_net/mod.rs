@@ -1,11 +1,12 @@
-//! Paths to neighbours that run Weave Net 2, with its heartbeats, MTU tests and control messages
-//! (wire.md 6 to 8). This protocol is frozen. An event costs time for its own neighbour only.
+//! Paths to neighbours that run Weave Net 2, using its heartbeats, MTU tests and control messages
+//! (wire.md 6 to 8). This protocol is frozen. `WeaveNetAdapter` passes each event to the affected
+//! neighbour only.
 //!
 //! # States
-//! Each connection has a neighbour, whose overlay switch holds the state of its paths.
+//! Each connection has a neighbour, whose overlay switch stores the state of its paths.
 //!
 //! # Invariants
-//! - The timer queue holds the next deadline of each neighbour.
+//! - The timer queue contains the next deadline of each neighbour.
 
 pub mod forwarder;
 mod heartbeat;
@@ -139,7 +140,7 @@ impl WeaveNetAdapter {
         self.neighbours.insert(conn, neighbour);
         self.is_changed = true;
 
-        // This starts the neighbour's timer.
+        // Drive the switch without an event, to schedule the neighbour's first timer.
         self.drive(now, mesh, conn, |_| Vec::new());
     }
 
@@ -191,7 +192,8 @@ impl WeaveNetAdapter {
             }
             PathInput::HeartbeatSent(_, result) => self.on_heartbeat_sent(conn, result),
             PathInput::Sleeve(_, event @ PathEvent::TooBig { path_mtu }) => {
-                // The kernel believes any ICMP error, so only the route's own MTU is certain.
+                // The kernel believes any ICMP error, so trust only the route's own MTU. Pass the
+                // reported value on as a hint.
                 let certain = neighbour.route.as_ref().map_or(event, UnderlayRoute::limit);
                 for event in [certain, PathEvent::MtuHint { path_mtu }] {
                     self.drive(now, mesh, conn, |switch| switch.on_sleeve(now, event));
@@ -300,8 +302,8 @@ impl WeaveNetAdapter {
         let session = SessionId::Connection(conn);
 
         match action {
-            // An acknowledged heartbeat moves frames to the path, and their next hop needs the
-            // route.
+            // Send no heartbeat until the route is known. An acknowledgement would move frames to
+            // this path, and their next hop needs the route.
             SwitchAction::FastdpHeartbeat if neighbour.route.is_none() => {}
             SwitchAction::FastdpHeartbeat => match (
                 neighbour.fast_path(mtu),
@@ -375,7 +377,7 @@ impl WeaveNetAdapter {
         let is_new = problem != neighbour.problem;
         neighbour.problem = problem;
         if is_new && is_too_big {
-            // The route has the path's new MTU.
+            // Look the route up again to learn the path's new MTU.
             self.kernel(KernelCommand::Reroute(SessionId::Connection(conn), address));
         }
     }

@@ -1,5 +1,5 @@
-//! State of one neighbour: its overlays, its underlay route, and the packet sizes that follow from
-//! them.
+//! State of one Weave Net neighbour. `WeaveNetNeighbour` combines the overlay switch with the
+//! underlay route, and derives packet size limits, forwarding entries and the status from them.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -52,7 +52,7 @@ pub(crate) struct WeaveNetNeighbour {
     pub(crate) remote: PeerName,
     /// State of both overlays and the choice between them.
     pub(crate) switch: OverlaySwitch,
-    /// Path that the host has been told to set up. Its port is that of VXLAN in both directions
+    /// The path that the data plane was asked to set up. Both directions use its port for VXLAN
     /// (wire.md 8.2).
     pub(crate) path: NewPath,
     /// Overlay MTU that the neighbour is assumed to have, in bytes.
@@ -65,7 +65,7 @@ pub(crate) struct WeaveNetNeighbour {
     pub(crate) route: Option<UnderlayRoute>,
     /// Reason why heartbeats cannot be sent or no route is known.
     pub(crate) problem: Option<Fallback>,
-    /// Time under which the neighbour is listed in the queue of timers.
+    /// Deadline under which the neighbour is currently listed in the timer queue.
     pub(crate) deadline: Now,
     /// Time at which the current overlay was chosen.
     since: Now,
@@ -162,7 +162,8 @@ impl WeaveNetNeighbour {
                 symptom: reason.into(),
                 mtu,
             },
-            // The neighbour may still be measuring.
+            // The path is wide enough for Weave Net's default MTU, but the neighbour may still be
+            // measuring it.
             Some(mtu) => Fallback::MtuLimited {
                 symptom: reason.into(),
                 mtu,
@@ -218,8 +219,8 @@ impl WeaveNetNeighbour {
     }
 
     /// Returns the maximum inner packet size that VXLAN can carry, in bytes, and whether the kernel
-    /// may fragment longer packets. It may not if containers of this host send such packets,
-    /// because no probe shows that the fragments arrive.
+    /// may fragment longer packets. Fragmentation is disallowed if local containers can send such
+    /// packets, because no probe checks that the fragments arrive.
     pub(crate) fn vxlan_limit(&self, local_mtu: u32) -> VxlanLimit {
         let mtu = self.mtu(local_mtu);
         let known = self.known_mtu().unwrap_or(local_mtu);
@@ -248,9 +249,9 @@ impl WeaveNetNeighbour {
         }
     }
 
-    /// Returns the size limits of sleeve, from its probes. Probes take half a minute if the
-    /// neighbour's MTU is much smaller, so the assumed MTU is used as well. `local_mtu` is this
-    /// host's overlay MTU.
+    /// Returns sleeve's size limits as measured by probes, capped by the neighbour's assumed MTU.
+    /// The cap helps because probing takes half a minute if the neighbour's MTU is much smaller.
+    /// `local_mtu` is this host's overlay MTU.
     pub(crate) fn sleeve_limits(&self, local_mtu: u32) -> Option<SleeveLimits> {
         let found = self.switch.sleeve()?.limits();
         let assumed = (self.remote_mtu < local_mtu).then_some(self.remote_mtu);
@@ -278,9 +279,11 @@ impl WeaveNetNeighbour {
         })
     }
 
-    /// Returns the length of the IP packet whose arrival a control message confirms, if the host
-    /// has to know it: the VXLAN device believes every ICMP error, so a forged one may be what
-    /// stops the fast path.
+    /// If a control message acknowledges an MTU test while the fast path is down, returns the
+    /// length of the IP packet that got through.
+    ///
+    /// The caller uses this to correct the kernel's path MTU. The VXLAN device believes every ICMP
+    /// error, so a forged error may be what blocks the fast path.
     pub(crate) fn validated_length(
         &mut self,
         now: Now,
@@ -305,8 +308,8 @@ impl WeaveNetNeighbour {
         Some(bytes)
     }
 
-    /// Returns whether the host's owner allows stack bypass. Weave Net cannot validate it, so it is
-    /// then used.
+    /// Returns whether to use stack bypass. Weave Net cannot validate a bypass, so it is used
+    /// whenever the host's configuration allows it.
     fn may_skip_stack(&self) -> bool {
         !self.is_encrypted()
             && self
@@ -315,7 +318,7 @@ impl WeaveNetNeighbour {
                 .is_some_and(|route| route.bypass.is_allowed())
     }
 
-    /// Explains why the fast path takes this host's stack.
+    /// Explains why the fast path goes through this host's network stack.
     fn detour(&self) -> Option<String> {
         match &self.route.as_ref()?.bypass {
             StackBypass::Forbidden(why) if !self.is_encrypted() => {
@@ -347,7 +350,8 @@ impl WeaveNetNeighbour {
             bypasses_on_receive: self.may_skip_stack(),
             bypasses_on_send: self.may_skip_stack(),
             macs: route.and_then(|route| route.dst_mac.zip(route.src_mac)),
-            // The switch may keep a path that has been silent for a moment.
+            // Follow the switch's choice instead of the path's health, because the switch may keep
+            // a briefly silent path selected.
             usable: devices.is_some() && self.switch.overlay() == Some(Overlay::Fastdp),
         })
     }

@@ -4,11 +4,11 @@
 //! All MTUs are overlay MTUs in bytes, except the path MTU in `PmtuSearch::on_too_big` and
 //! `PmtuSearch::on_hint`.
 //!
-//! The first search works as in Weave Net 2: it starts with the MTU of the route, and searches
-//! downwards. That MTU is used until a test shows that it is too large. The result is *confirmed*.
-//! A confirmed MTU stays in use while a larger one is searched for. It is tested every ten seconds,
-//! and replaced by a smaller one only if the route has it, or if smaller packets arrive while
-//! packets of this size do not. An ICMP error only suggests which size to test.
+//! The first search works as in Weave Net 2: it starts with the route's MTU and searches downwards,
+//! using that MTU until a test shows that it is too large. The result is called *confirmed*. A
+//! confirmed MTU stays in use during the search for a larger one, and is tested every ten seconds.
+//! It is only lowered if the route's MTU drops, or if smaller packets arrive while packets of this
+//! size do not. An ICMP error only suggests which size to test.
 //!
 //! # States
 //! The search is *idle*, or runs a test: *down* or *up* to find the MTU, to *verify* the one in
@@ -28,7 +28,7 @@ use crate::sleeve::headers::{MAX_PAYLOAD, SleeveHeaders};
 pub const MIN_MTU: u16 = 552;
 /// Number of lost tests after which a size is considered too large.
 const MAX_TESTS: u32 = 8;
-/// Number of lost tests that may have causes other than their size.
+/// Number of lost tests that are put down to random loss rather than to their size.
 const MAX_LOST_TESTS: u32 = 4;
 /// Time to wait for the first acknowledgement. The time doubles with each further test.
 const FIRST_TIMEOUT: Duration = Duration::from_millis(10);
@@ -36,7 +36,7 @@ const FIRST_TIMEOUT: Duration = Duration::from_millis(10);
 const VERIFY_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between tests of the MTU in use while frames use another path.
 const STANDBY_VERIFY_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// The same on a path that carries less than its route, and may become wider again.
+/// Interval between tests on a standby path whose MTU is below the route's, and so may grow again.
 const MTU_LIMITED_VERIFY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Purpose of a test.
@@ -140,7 +140,7 @@ impl PmtuSearch {
         self.test.map(|test| test.due).or(self.verify_at)
     }
 
-    /// Handles the certain knowledge that the route carries IP packets of at most `path_mtu` bytes.
+    /// Handles a reliable report that the route carries IP packets of at most `path_mtu` bytes.
     /// Like the other handlers, returns the overlay MTU to test now, if any.
     pub(crate) fn on_too_big(&mut self, now: Now, path_mtu: u16) -> Option<u16> {
         let mtu = path_mtu
@@ -184,8 +184,9 @@ impl PmtuSearch {
             .is_some_and(|test| test.candidate == self.mtu && test.sent >= MAX_LOST_TESTS)
     }
 
-    /// Handles an unvalidated claim that the path carries IP packets of at most `path_mtu` bytes.
-    /// That size is used only if its test overtakes several tests of the MTU in use.
+    /// Handles an unverified report that the path carries IP packets of at most `path_mtu` bytes.
+    /// That size is only adopted if its test is acknowledged while several earlier tests of the
+    /// current MTU are not.
     pub(crate) fn on_hint(&mut self, now: Now, path_mtu: u16) -> Option<u16> {
         let mtu = path_mtu
             .saturating_sub(self.headers.mtu_overhead())
@@ -201,8 +202,8 @@ impl PmtuSearch {
         }
     }
 
-    /// Handles the acknowledgement of a test. Sizes other than the one under test and the suspect
-    /// one are ignored.
+    /// Handles the acknowledgement of a test. It is ignored unless it is for the size under test,
+    /// or for the current MTU while that is being verified.
     pub(crate) fn on_test_acknowledged(&mut self, now: Now, mtu: u16) -> Option<u16> {
         let test = self.test?;
         match test.purpose {
@@ -252,7 +253,7 @@ impl PmtuSearch {
             SizeTestPurpose::Verify | SizeTestPurpose::Smaller if candidate > MIN_MTU => {
                 self.start(now, SizeTestPurpose::Smaller, MIN_MTU)
             }
-            // No packet arrives: the cause is not the size.
+            // Not even minimal packets arrive, so this is an outage. Keep the MTU.
             SizeTestPurpose::Verify | SizeTestPurpose::Smaller => self.finish(now),
             SizeTestPurpose::Down | SizeTestPurpose::Up => {
                 self.upper = candidate;
@@ -382,6 +383,7 @@ mod tests {
             (1438, 1472, vec![1438])
         );
         assert_eq!(now, Now::ZERO);
+
         let mut sealed = PmtuSearch::new(SleeveHeaders {
             sealed: true,
             ..HEADERS
@@ -393,6 +395,7 @@ mod tests {
     #[test]
     fn a_path_that_drops_silently_is_searched_as_by_weave_net_2() {
         let (search, now, mut tested) = confirmed(1300, 1500);
+
         tested.dedup();
         assert_eq!(
             tested,
@@ -412,6 +415,7 @@ mod tests {
     fn the_timeout_doubles_with_each_test() {
         let mut search = PmtuSearch::new(HEADERS);
         search.on_too_big(Now::ZERO, 1500);
+
         let mut gaps = Vec::new();
         let mut now = Now::ZERO;
         for _ in 0..8 {
@@ -420,6 +424,7 @@ mod tests {
             now = due;
             search.tick(now);
         }
+
         assert_eq!(gaps, [10, 20, 40, 80, 160, 320, 640, 1280]);
     }
 
@@ -431,11 +436,13 @@ mod tests {
             None,
             "no test is under way"
         );
+
         search.on_too_big(Now::ZERO, 1500);
         for other in [0, 1437, 1439, 59986, 65535] {
             search.on_test_acknowledged(Now::ZERO, other);
             assert_eq!(search.mtu(), 1438);
         }
+
         search.on_test_acknowledged(Now::ZERO, 1438);
         assert_eq!(search.on_test_acknowledged(Now::ZERO, 1438), None);
         assert_eq!(search.mtu(), 1438);
@@ -453,6 +460,7 @@ mod tests {
                 "{path_mtu}"
             );
         }
+
         assert_eq!(
             PmtuSearch::new(HEADERS).on_too_big(Now::ZERO, u16::MAX),
             Some(65473)
@@ -462,8 +470,10 @@ mod tests {
     #[test]
     fn a_smaller_mtu_reported_by_the_kernel_is_used_at_once() {
         let (mut search, mut now, _) = confirmed(1500, 1500);
+
         let test = search.on_too_big(now, 1300);
         assert_eq!(search.mtu(), 1238, "at once");
+
         simulate(&mut search, &mut now, test, 1300, 1300);
         assert_eq!(search.mtu(), 1238);
     }
@@ -472,6 +482,7 @@ mod tests {
     fn a_smaller_mtu_is_found_when_packets_are_dropped_silently() {
         let (mut search, mut now, _) = confirmed(1500, 1500);
         assert_eq!(verify(&mut search, &mut now, 1500, 1500), [1438]);
+
         let tested = verify(&mut search, &mut now, 1300, 1500);
         assert_eq!(
             tested[7..9],
@@ -484,6 +495,7 @@ mod tests {
     #[test]
     fn an_outage_does_not_reduce_the_mtu() {
         let (mut search, mut now, _) = confirmed(1500, 1500);
+
         verify(&mut search, &mut now, 0, 1500);
         assert_eq!(search.mtu(), 1438);
         assert_eq!(verify(&mut search, &mut now, 1500, 1500), [1438]);
@@ -492,15 +504,18 @@ mod tests {
     #[test]
     fn a_larger_mtu_is_used_only_after_a_successful_test() {
         let (mut search, mut now, _) = confirmed(1300, 1500);
+
         let test = search.on_too_big(now, 1500);
         assert_eq!(
             (test, search.mtu()),
             (Some(1438), 1238),
             "unchanged during the search"
         );
+
         let mut unchanged = search.clone();
         simulate(&mut unchanged, &mut now.clone(), test, 1300, 1500);
         assert_eq!(unchanged.mtu(), 1238);
+
         simulate(&mut search, &mut now, test, 1500, 1500);
         assert_eq!(search.mtu(), 1438);
     }
@@ -518,6 +533,7 @@ mod tests {
         let (mut search, mut now, _) = confirmed(1500, 1500);
         assert_eq!(search.on_hint(now, 700), Some(1438));
         assert_eq!(search.on_hint(now, 700), None);
+
         // On a slow path the hinted size is tested too, but the earlier tests are answered first.
         lose_tests(&mut search, &mut now);
         assert_eq!(search.on_hint(now, 700), Some(638));
@@ -547,6 +563,7 @@ mod tests {
             search.next_deadline(),
             Some(now + MTU_LIMITED_VERIFY_INTERVAL)
         );
+
         verify(&mut search, &mut now, 1500, 1500);
         assert_eq!(search.path_mtu(), Some(1500));
     }
@@ -598,10 +615,12 @@ mod tests {
         let (mut search, now, _) = confirmed(1500, 1500);
         search.set_standby(now, true);
         assert_eq!(search.tick(now + 20 * VERIFY_INTERVAL), None);
+
         let later = now + 21 * VERIFY_INTERVAL;
         search.set_standby(later, false);
         assert_eq!(search.next_deadline(), Some(later));
         assert_eq!(search.tick(later), Some(search.mtu()));
+
         search.on_test_acknowledged(later, search.mtu());
         assert_eq!(search.next_deadline(), Some(later + VERIFY_INTERVAL));
     }

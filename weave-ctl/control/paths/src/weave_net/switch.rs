@@ -25,7 +25,7 @@ use crate::forwarding::Overlay;
 use crate::sleeve::headers::SleeveHeaders;
 use crate::sleeve::{PathEvent, SLEEVE, SpecialFrame};
 
-/// Longest time without a heartbeat on any path. Then the connection is closed, and dialled again.
+/// Time without a heartbeat on any path after which the connection is closed and dialled again.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Action that the caller must carry out.
@@ -75,6 +75,13 @@ pub(crate) struct SwitchConfig<'a> {
     pub(crate) headers: SleeveHeaders,
 }
 
+impl SwitchConfig<'_> {
+    /// Returns whether both peers offer the overlay with this name.
+    fn is_common(&self, name: &str) -> bool {
+        self.ours.contains(&name) && self.theirs.iter().any(|theirs| theirs == name)
+    }
+}
+
 /// The two peers have no overlay in common.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("no overlays in common with peer")]
@@ -110,13 +117,12 @@ impl OverlaySwitch {
     ///
     /// Returns [`NoCommonOverlay`] if neither overlay is available.
     pub(crate) fn new(now: Now, config: SwitchConfig<'_>) -> Result<Self, NoCommonOverlay> {
-        let is_common = |name: &str| {
-            config.ours.contains(&name) && config.theirs.iter().any(|theirs| theirs == name)
-        };
         // An overlay that both peers offer keeps its index even if it cannot be used on this
         // connection.
-        let fastdp_index = is_common(FASTDP).then_some(0);
-        let sleeve_index = is_common(SLEEVE).then_some(u8::from(fastdp_index.is_some()));
+        let fastdp_index = config.is_common(FASTDP).then_some(0);
+        let sleeve_index = config
+            .is_common(SLEEVE)
+            .then_some(u8::from(fastdp_index.is_some()));
 
         let mut fastdp_unavailable = None;
         let fastdp = match (fastdp_index, config.fastdp) {
@@ -261,7 +267,8 @@ impl OverlaySwitch {
         }
     }
 
-    /// Returns a heartbeat ahead of its time, if the fast path may send one.
+    /// Returns the action for an extra, unscheduled heartbeat, unless the fast path is still
+    /// waiting for keys.
     #[must_use]
     pub(crate) fn fastdp_heartbeat(&self) -> Vec<SwitchAction> {
         if self.awaits_keys {
@@ -296,7 +303,7 @@ impl OverlaySwitch {
     /// Handles the timers that have expired by `now`.
     pub(crate) fn tick(&mut self, now: Now) -> Vec<SwitchAction> {
         if self.last_heartbeat + CONNECTION_TIMEOUT <= now {
-            // Returned only once: the caller closes the connection.
+            // Reset the timer so that `Close` is returned only once.
             self.last_heartbeat = now;
             return vec![SwitchAction::Close];
         }
@@ -439,7 +446,8 @@ impl OverlaySwitch {
                 }
                 forwarder::ForwarderAction::Established => established = true,
                 forwarder::ForwarderAction::Changed => changed = true,
-                // The new address must be known before the next packet is sent.
+                // Put this action first, so that sleeve knows the new address before it sends the
+                // next packet.
                 forwarder::ForwarderAction::Moved | forwarder::ForwarderAction::Limits => {
                     actions.insert(0, SwitchAction::SleeveChanged);
                     changed = true;
@@ -460,9 +468,8 @@ impl OverlaySwitch {
         actions
     }
 
-    /// Adopts the path MTU measured by sleeve: any value while the fast path does not work, and
-    /// only a larger value while it does, because a measurement may be too low when the remote is
-    /// busy.
+    /// Adopts the path MTU measured by sleeve. While the fast path works, only a larger value is
+    /// adopted, because a measurement can be too low when the remote is busy.
     fn adopt_path_mtu(&mut self, actions: &mut Vec<SwitchAction>) {
         let works = self.fastdp().is_none_or(HeartbeatPath::usable);
         let found = self.sleeve().and_then(Forwarder::path_mtu);

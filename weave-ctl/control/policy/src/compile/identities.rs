@@ -1,4 +1,8 @@
-//! Division of all addresses into identities: groups that the rules of this host do not tell apart.
+//! Divides all addresses into identities, which are groups of addresses that this host's rules
+//! treat alike.
+//!
+//! `IdentityCriteria` collects the address blocks and label keys that rules refer to. `Identities`
+//! then assigns an identity to each address.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -18,7 +22,7 @@ use crate::world::{EgressExemption, RemoteEnd, World};
 pub(super) struct IdentityProperties {
     /// Smallest block of the rules that contains the addresses.
     block: AddressBlock,
-    /// The same for [`RemoteEnd::aliases`].
+    /// Smallest enclosing block of the rules for each of the [`RemoteEnd::aliases`].
     aliases: Vec<AddressBlock>,
     /// Container without its name, and without labels that no rule asks for.
     workload: Option<Workload>,
@@ -27,7 +31,7 @@ pub(super) struct IdentityProperties {
     exemption: Option<EgressExemption>,
 }
 
-/// Everything by which the rules of this host tell addresses apart.
+/// The address blocks and label keys that this host's rules use to distinguish addresses.
 #[derive(Default)]
 pub(super) struct IdentityCriteria {
     blocks: BTreeSet<AddressBlock>,
@@ -65,7 +69,8 @@ impl IdentityCriteria {
         fits
     }
 
-    /// Returns whether the maps have an entry for this block even if nobody has its address.
+    /// Returns whether a rule names exactly this block, which then needs a map entry even if no
+    /// container has the address.
     pub(super) fn names(&self, block: AddressBlock) -> bool {
         self.blocks.contains(&block)
     }

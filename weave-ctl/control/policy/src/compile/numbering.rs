@@ -6,7 +6,8 @@ use std::hash::Hash;
 /// Highest number with a fixed meaning to the BPF programs.
 const RESERVED: u32 = 1;
 
-/// Numbers by key. A key loses its number after a round in which it was not used.
+/// Assigns stable numbers to keys. A key loses its number after a compilation round that does not
+/// use it.
 pub(super) struct Numbering<K> {
     current: HashMap<K, u32>,
     previous: HashMap<K, u32>,

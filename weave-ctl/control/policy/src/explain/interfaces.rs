@@ -1,4 +1,5 @@
-//! Connections that use other interfaces of a container than those of weave (control.md 6.9).
+//! Explains connections that use a container's interfaces on networks other than weave's
+//! (control.md 6.9).
 
 use std::net::IpAddr;
 
@@ -7,8 +8,8 @@ use crate::Direction;
 use crate::workload::Port;
 use crate::world::World;
 
-/// Bridge of the `eth0` that Docker adds for the way out. Its containers can't reach each other
-/// over it.
+/// Bridge of the `eth0` interface that Docker adds for outbound traffic. Containers can't reach
+/// each other over this bridge.
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
 /// Returns the addresses that the container with this address has on secondary ports.
@@ -43,7 +44,7 @@ fn is_allowed(world: &World, ends: [IpAddr; 2], port: Port) -> bool {
     objections.iter().flatten().all(super::Ruling::is_audit)
 }
 
-/// Returns the reasons why packets may fare differently from the verdict on a connection.
+/// Returns warnings about cases where real packets may be treated differently from the verdict.
 pub(super) fn warnings(
     world: &World,
     [source, destination]: [IpAddr; 2],

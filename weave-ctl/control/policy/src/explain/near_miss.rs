@@ -15,6 +15,16 @@ const MAX_PORTS: usize = 4;
 const MAX_DIFFERENCES: usize = 2;
 const OPENS_MORE: &str = "; such a change can open more than this connection";
 
+/// A rule that would allow the connection after a few changes.
+struct NearMiss<'a> {
+    placed: PlacedRule<'a>,
+    differences: Vec<String>,
+    /// Whether the rule's document does not select the container.
+    is_foreign: bool,
+    /// Whether the changes could allow more than this one connection.
+    opens_more: bool,
+}
+
 /// Returns "`DOCUMENT` would allow this if …"; `None` if no rule comes close.
 pub(super) fn closest(
     set: &RuleSet<'_>,
@@ -24,7 +34,8 @@ pub(super) fn closest(
 ) -> Option<String> {
     let world = set.world;
 
-    // Documents that do not select the container count as well: its own labels may be the mistake.
+    // Also consider documents that do not select the container, because its own labels may be the
+    // mistake.
     let rules = world
         .policies()
         .flat_map(|document| PlacedRule::all(document, set.direction))
@@ -37,7 +48,7 @@ pub(super) fn closest(
         );
         let is_foreign = !differences.is_empty();
 
-        // No change to the other end makes an unsupported peer match.
+        // Skip unsupported peers, which no change to the other end could make match.
         let peers = placed
             .rule
             .peers
@@ -58,19 +69,26 @@ pub(super) fn closest(
             differences.push(format!("`{}` did not come first", denying.document.id.name));
         }
 
-        // Another port is another connection. All other differences are changes of labels,
-        // addresses or documents.
+        // Using another port changes no rule. Every other difference needs a change of labels,
+        // addresses or documents, which may allow further connections.
         let opens_more = differences.len() > harmless;
         // A rule that matches in every respect was skipped by a `Pass` rule, and is not suggested.
         (1..=MAX_DIFFERENCES)
             .contains(&differences.len())
-            .then_some((differences, is_foreign, opens_more, placed))
+            .then_some(NearMiss {
+                placed,
+                differences,
+                is_foreign,
+                opens_more,
+            })
     });
 
-    let (differences, _, opens_more, placed) =
-        misses.min_by_key(|(differences, is_foreign, opens_more, _)| {
-            (differences.len(), *opens_more, *is_foreign)
-        })?;
+    let NearMiss {
+        placed,
+        differences,
+        opens_more,
+        ..
+    } = misses.min_by_key(|miss| (miss.differences.len(), miss.opens_more, miss.is_foreign))?;
 
     let name = &placed.document.id.name;
     let differences = differences.join(" and ");

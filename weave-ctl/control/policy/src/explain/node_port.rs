@@ -1,4 +1,7 @@
-//! Connections to the NodePorts and host ports of Kubernetes (control.md 6.6).
+//! Explains connections to Kubernetes NodePorts and host ports (control.md 6.6).
+//!
+//! `follow` traces a connection through kube-proxy's translation, and returns a
+//! `ServiceTranslation` with its backends and the verdicts along the way.
 
 use std::net::IpAddr;
 
@@ -19,11 +22,11 @@ const NO_BACKEND_THERE: &str = "blocked, because the Service has externalTraffic
 
 const UNKNOWN_BACKENDS: &str = "blocked, because a Deny rule applies to it, and the pods behind this port of another node are unknown";
 
-/// Way of a connection through kube-proxy or portmap.
+/// How kube-proxy or portmap translates a connection.
 pub(super) struct ServiceTranslation {
-    /// Destinations to which the client's own node translates it.
+    /// Backends to which the client's own node translates the connection.
     pub(super) backends: Option<Vec<(IpAddr, Port)>>,
-    /// Verdicts on what another node passes on.
+    /// Verdicts for the part of the connection that another node forwards.
     pub(super) sides: Vec<Side>,
 }
 
@@ -85,7 +88,8 @@ fn other_node(world: &World, source: IpAddr, destination: IpAddr) -> Option<&Nod
         .then_some(node)
 }
 
-/// Returns the verdicts on what another node passes on; none for any other destination.
+/// Returns the verdicts for a connection that another node forwards. The list is empty if the
+/// destination is not another node.
 fn at_other_node(world: &World, source: IpAddr, destination: IpAddr, port: Port) -> Vec<Side> {
     let Some(node) = other_node(world, source, destination) else {
         return Vec::new();
@@ -97,7 +101,7 @@ fn at_other_node(world: &World, source: IpAddr, destination: IpAddr, port: Port)
         node_port,
     ) {
         (Some(NodePortObstacle::Denied(direction, server, port)), _) => {
-            judge(world, direction, [source, server], port)
+            evaluate_side(world, direction, [source, server], port)
                 .into_iter()
                 .collect()
         }
@@ -148,7 +152,8 @@ fn backends(node_port: &NodePort, source: IpAddr) -> Vec<(IpAddr, Port)> {
         .collect()
 }
 
-/// Returns the verdicts of the backends on the address with which a client of `node` arrives.
+/// Returns the ingress verdicts of the backends for a connection through `node`, based on the
+/// source address that they see after masquerading.
 fn arrivals(
     world: &World,
     [source, destination]: [IpAddr; 2],
@@ -157,7 +162,7 @@ fn arrivals(
 ) -> Vec<Side> {
     let masks: &[IpAddr] = match node_of(world, source) {
         _ if !node_port.is_local => &node.bridge,
-        // The client's node masquerades what leaves the network of the pods.
+        // The client's node masquerades packets that leave the pod network.
         Some(home) if !node.bridge.contains(&destination) => &home.internal,
         _ => &[],
     };
@@ -173,7 +178,8 @@ fn arrivals(
                 .get(server)
                 .is_some_and(|name| *name != node.name)
         });
-        // kube-proxy exempts clients that arrive with a pod's address.
+        // Without a backend on that node the connection is blocked, unless it arrives with a pod's
+        // address, which kube-proxy exempts.
         if mask.is_some() && all_elsewhere {
             return vec![blocked(
                 world,
@@ -187,13 +193,13 @@ fn arrivals(
 
     backends
         .into_iter()
-        .filter_map(|(server, port)| judge(world, Direction::Ingress, [seen, server], port))
+        .filter_map(|(server, port)| evaluate_side(world, Direction::Ingress, [seen, server], port))
         .collect()
 }
 
 /// Returns the verdict of the client's egress rules or of the server's ingress rules; `None` if
 /// that end is no pod.
-fn judge(
+fn evaluate_side(
     world: &World,
     direction: Direction,
     [client, server]: [IpAddr; 2],
@@ -204,7 +210,8 @@ fn judge(
         Direction::Ingress => [server, client],
     };
     let set = RuleSet::new(world, world.workload(own)?, direction);
-    // A masqueraded client has the host's address, but not its rights.
+    // A masqueraded client has the host's address, but must not get the host's exemption from the
+    // rules.
     let remote = RemoteEnd {
         is_host: false,
         ..world.remote(other)

@@ -23,15 +23,14 @@ pub struct ClusterDirectory {
 /// Port at which nodes pass connections on: the NodePort of a Service, or the `hostPort` of a pod.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NodePort {
-    /// Addresses that have the port; `None` for those of all nodes.
+    /// Addresses at which the port is open; `None` means the addresses of all nodes.
     pub addresses: Option<Vec<IpAddr>>,
     pub port: Port,
     /// Destinations after translation.
     pub backends: Vec<SocketAddr>,
     /// Destinations that are not ready, but may get connections at any moment.
     pub unready: Vec<SocketAddr>,
-    /// Whether a node uses only its own backends for clients from elsewhere, and does not
-    /// masquerade these.
+    /// Whether a node sends external clients only to its own backends, without masquerading them.
     pub is_local: bool,
     /// Namespace of the Service or the pod.
     pub namespace: String,
@@ -44,7 +43,7 @@ pub struct NodePort {
 pub struct Service {
     pub namespace: String,
     pub name: String,
-    /// Its ClusterIPs.
+    /// The Service's ClusterIPs.
     pub addresses: Vec<IpAddr>,
     /// Ports that kube-proxy translates; none if the Service is headless, or only a name.
     pub ports: Vec<ServicePort>,
@@ -54,7 +53,7 @@ pub struct Service {
     /// Local`).
     #[serde(default)]
     pub is_node_local: bool,
-    /// Domain name for which a Service of the type `ExternalName` stands.
+    /// Domain name that a Service of type `ExternalName` is an alias for.
     pub external_name: Option<String>,
 }
 
@@ -63,7 +62,7 @@ pub struct Service {
 pub struct ServicePort {
     pub port: Port,
     pub node_port: Option<u16>,
-    /// Destinations after translation, by which network policy judges.
+    /// Destinations after translation. Network policy applies to these, not to the ClusterIP.
     pub backends: Vec<SocketAddr>,
 }
 
@@ -73,7 +72,7 @@ pub struct Node {
     pub name: String,
     /// Addresses in its status.
     pub addresses: Vec<IpAddr>,
-    /// Those of them that are of type `InternalIP`.
+    /// The subset of `addresses` that are of type `InternalIP`.
     pub internal: Vec<IpAddr>,
     /// Addresses of its bridge, which change when its data is reset.
     pub bridge: Vec<IpAddr>,
@@ -88,8 +87,8 @@ impl ClusterDirectory {
             .find(|service| service.namespace == namespace && service.name == name)
     }
 
-    /// Finds the Service that a pod in the namespace `near` means: by ClusterIP, by a name that the
-    /// cluster's DNS has for it, or by `NAMESPACE/NAME`.
+    /// Finds a Service as a pod in the namespace `near` would refer to it: by ClusterIP, by its
+    /// name in the cluster's DNS, or by `NAMESPACE/NAME`.
     #[must_use]
     pub fn resolve(&self, text: &str, near: &str) -> Option<&Service> {
         if let Ok(address) = text.parse() {
@@ -122,7 +121,8 @@ impl ClusterDirectory {
             })
     }
 
-    /// Returns the node that has an address, and the address by which an `ipBlock` names it best.
+    /// Returns the node that has `address`, together with the best address for naming that node in
+    /// an `ipBlock`.
     #[must_use]
     pub fn node(&self, address: IpAddr) -> Option<(&Node, IpAddr)> {
         self.nodes.iter().find_map(|node| {

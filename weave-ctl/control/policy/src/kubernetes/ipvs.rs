@@ -2,7 +2,7 @@
 //!
 //! IPVS translates a packet only after the host has accepted it for one of its own addresses. The
 //! BPF programs therefore let pods send to the addresses of Services and to the NodePorts
-//! ([`EgressExemption::is_translated`]), and judge each packet when it leaves the host again. The
+//! ([`EgressExemption::is_translated`]), and check each packet when it leaves the host again. The
 //! chains here cover what those programs cannot see: packets that never leave, and packets that
 //! arrive from outside with the address of a pod.
 
@@ -16,9 +16,9 @@ use crate::rules::{Decision, RuleSet};
 use crate::workload::Workload;
 use crate::world::{EgressExemption, World};
 
-/// Priority of a chain that sees packets before IPVS, whose hooks for incoming packets have 98 and 99.
+/// Priority of a chain that sees packets before IPVS, whose input hooks have priorities 98 and 99.
 const BEFORE_IPVS: i32 = 10;
-/// Priority of a chain that sees the packets that IPVS has left to this host, with their new
+/// Priority of a chain that sees the packets that IPVS delivers locally, with their translated
 /// destination.
 const AFTER_IPVS: i32 = 200;
 
@@ -57,8 +57,9 @@ pub(super) fn chains(world: &World, bridge: &str) -> String {
 /// Returns rules that go to `chain` for requests whose client has asked for the address of a
 /// Service, or for a NodePort.
 ///
-/// A cluster can have thousands of Services, so the rules list the host's other addresses instead.
-/// Untracked packets are those of neighbour discovery.
+/// A cluster can have thousands of Services, so the rules exclude the host's other addresses
+/// instead of listing the Services. Untracked packets, which belong to neighbour discovery, are
+/// skipped.
 fn select_exempt(world: &World, chain: &str) -> String {
     let (first, last) = NODE_PORT_RANGE.into_inner();
     let mut rules = format!(
@@ -79,8 +80,8 @@ fn select_exempt(world: &World, chain: &str) -> String {
     rules + &format!("goto {chain}")
 }
 
-/// Returns rules that drop packets with the source address of a pod, which network policy would
-/// take for that pod's.
+/// Returns rules that drop packets with a forged pod source address, which network policy would
+/// otherwise attribute to that pod.
 fn forged_sources(world: &World) -> String {
     let mut rules = String::new();
     for subnet in &world.subnets {
@@ -126,7 +127,8 @@ fn allowed_backends(world: &World, workload: &Workload, pod: IpAddr) -> Vec<Stri
 
     let mut allowed = Vec::new();
     for &(address, port) in &world.host_backends {
-        // An endpoint may itself have an address or a port that is exempt before the translation.
+        // Clear the exemption. It only applies before translation, but an endpoint may happen to
+        // have an exempt address or port.
         let mut server = world.remote(address);
         server.exemption = None;
 

@@ -1,9 +1,9 @@
 //! Rules in nftables that keep a pod from hiding behind the address of a node (control.md 6.6).
 //!
-//! A connection that the pod's own node translates keeps its source, so the BPF programs judge it
-//! like any other. One that another node translates has to be masqueraded. Only the pod's node
-//! knows its sender then, so that node applies the `Deny` rules between the pod and all backends of
-//! the port.
+//! A connection that the pod's own node translates keeps its source address, so the BPF programs
+//! check it like any other. A connection that another node translates has to be masqueraded. Only
+//! the pod's node then knows the real sender, so that node applies the `Deny` rules between the pod
+//! and all backends of the port. `DenialEvaluator` works out which ports to block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -46,8 +46,8 @@ impl<'a> DenialEvaluator<'a> {
         }
     }
 
-    /// Returns what keeps `client` from an address and port of another node, as the rules of
-    /// [`chains`] do.
+    /// Returns the reason why `client` may not connect to this port of another node, if any. The
+    /// result matches the rules that [`chains`] generates.
     pub(crate) fn obstacle_at(
         &mut self,
         client: IpAddr,
@@ -94,7 +94,8 @@ impl<'a> DenialEvaluator<'a> {
     }
 
     fn obstacle(&mut self, client: IpAddr, node_port: &NodePort) -> Option<NodePortObstacle> {
-        // A tenant could switch its backends faster than the two nodes agree on them.
+        // Treat hand-written backends as unknown, because a tenant could change them faster than
+        // the two nodes learn of the change.
         if node_port.is_manual || (node_port.backends.is_empty() && node_port.unready.is_empty()) {
             return Some(NodePortObstacle::UnknownBackends);
         }
@@ -125,7 +126,8 @@ impl<'a> DenialEvaluator<'a> {
         None
     }
 
-    /// Returns whether a backend may be yet another port at which a node translates.
+    /// Returns whether a backend may itself be a NodePort or host port, which a node would
+    /// translate again.
     fn is_passed_on(&self, server: IpAddr, port: Port) -> bool {
         let mut known = self.world.directory.node_ports_at(server, port);
         self.world.nodes.contains_key(&server) && (is_in_range(port) || known.next().is_some())
@@ -180,7 +182,8 @@ impl<'a> DenialEvaluator<'a> {
     }
 }
 
-/// Returns whether a rule is a written `Deny`, as opposed to the isolation by a NetworkPolicy.
+/// Returns whether a rule is an explicit `Deny`, as opposed to the default denial of a
+/// NetworkPolicy.
 fn is_deny(rule: &Rule) -> bool {
     rule.action == PolicyAction::Deny && rule.tier != Tier::Isolation
 }
@@ -202,8 +205,9 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
     Some(own_node(&pods, bridge) + &other_nodes(world, &pods) + &ipvs::chains(world, bridge))
 }
 
-/// Returns the chain that keeps the source of the connections that this node translates for its
-/// pods. Their replies cross this node's bridge anyway, unless a pod connects to itself.
+/// Returns the chain that preserves the source address of connections that this node translates for
+/// its own pods. Masquerading is unnecessary because their replies cross this node's bridge anyway,
+/// unless a pod connects to itself.
 fn own_node(pods: &[IpAddr], bridge: &str) -> String {
     // The first chain that translates wins; those of kube-proxy and portmap have the priority 100.
     // IPVS doesn't set the status `dnat`, so its connections are recognised by the mark with which
@@ -215,7 +219,7 @@ fn own_node(pods: &[IpAddr], bridge: &str) -> String {
 
     for pod in pods {
         let ip = family((*pod).into());
-        // Their mark would otherwise have the tunnel's packet masqueraded.
+        // Clear kube-proxy's mark too, or the outer tunnel packet would be masqueraded.
         let _ = writeln!(
             text,
             "{ip} saddr {pod} {ip} daddr != {pod} meta mark set 0 snat {ip} to {pod}"
@@ -266,8 +270,8 @@ fn other_nodes(world: &World, pods: &[IpAddr]) -> String {
     )
 }
 
-/// Returns a chain that passes requests to the chain `requests`. Replies to masqueraded clients go
-/// to any port of a node, so they are not judged.
+/// Returns a hook chain that passes requests to the chain `requests`. Replies are not checked,
+/// because those to masqueraded clients can go to any port of a node.
 fn request_hook(hook: &str) -> String {
     format!(
         "chain {hook} {{

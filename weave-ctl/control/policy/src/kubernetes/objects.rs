@@ -1,4 +1,7 @@
 //! Kubernetes objects, reduced to the fields that network policy needs.
+//!
+//! `ReducedObject::read` extracts those fields from the API server's JSON. The reduced objects are
+//! compared to detect relevant changes, and are saved to disk.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,7 +25,7 @@ pub(super) enum ReducedObject {
     Node {
         addresses: Vec<IpAddr>,
         labels: Labels,
-        /// Those of the addresses that are of type `InternalIP`.
+        /// The subset of `addresses` that are of type `InternalIP`.
         #[serde(default)]
         internal: Vec<IpAddr>,
         /// Addresses from [`BRIDGE_ANNOTATION`].
@@ -42,7 +45,7 @@ pub(super) struct Pod {
     /// Time of creation (RFC 3339, UTC).
     pub(super) created: String,
     pub(super) addresses: Vec<IpAddr>,
-    /// Whether the pod is being deleted, so that another may have its addresses already.
+    /// Whether the pod is being deleted, in which case another pod may already have its addresses.
     #[serde(default)]
     pub(super) is_ending: bool,
     /// Name of its node; empty until it is scheduled.
@@ -71,7 +74,7 @@ pub(super) struct Service {
     pub(super) ports: Vec<(String, Port, Option<u16>)>,
     /// Whether its `externalTrafficPolicy` is `Local`.
     pub(super) is_local: bool,
-    /// Whether it has no selector.
+    /// Whether the Service has no selector, so that its endpoints are written by hand.
     pub(super) is_manual: bool,
     /// Whether its `internalTrafficPolicy` is `Local`.
     #[serde(default)]
@@ -94,15 +97,12 @@ pub(super) struct EndpointSliceInfo {
 impl ReducedObject {
     /// Returns `None` for pods that have ended or use the host's network.
     pub(super) fn read(kind: KubeObjectKind, value: &Value) -> Result<Option<Self>, InvalidField> {
-        let document = |kind| {
-            Document::read_as(kind, &Field::lenient(value))
-                .map(Arc::new)
-                .map(Self::Document)
-        };
         Ok(Some(match kind {
-            KubeObjectKind::NetworkPolicy => document(DocumentKind::NetworkPolicy)?,
-            KubeObjectKind::ClusterNetworkPolicy => document(DocumentKind::ClusterNetworkPolicy)?,
-            KubeObjectKind::Namespace => document(DocumentKind::Namespace)?,
+            KubeObjectKind::NetworkPolicy => document(DocumentKind::NetworkPolicy, value)?,
+            KubeObjectKind::ClusterNetworkPolicy => {
+                document(DocumentKind::ClusterNetworkPolicy, value)?
+            }
+            KubeObjectKind::Namespace => document(DocumentKind::Namespace, value)?,
             KubeObjectKind::Pod => return Ok(pod(value).map(Self::Pod)),
             KubeObjectKind::Node => node(value),
             KubeObjectKind::Service => Self::Service(service(value)),
@@ -111,7 +111,13 @@ impl ReducedObject {
     }
 }
 
-/// Returns whether a document names destinations by DNS. weave does not see the queries of pods.
+fn document(kind: DocumentKind, value: &Value) -> Result<ReducedObject, InvalidField> {
+    let document = Document::read_as(kind, &Field::lenient(value))?;
+    Ok(ReducedObject::Document(Arc::new(document)))
+}
+
+/// Returns whether a document has rules by domain name. These cannot work in Kubernetes, because
+/// weave does not see the DNS queries of pods.
 pub(super) fn has_domain_names(document: &Document) -> bool {
     items(&document.source["spec"]["egress"])
         .flat_map(|rule| items(&rule["to"]))
@@ -119,11 +125,11 @@ pub(super) fn has_domain_names(document: &Document) -> bool {
 }
 
 fn node(value: &Value) -> ReducedObject {
-    let listed = || items(&value["status"]["addresses"]);
+    let listed = &value["status"]["addresses"];
     let bridge = text(&value["metadata"]["annotations"][BRIDGE_ANNOTATION]);
-    let internal = listed().filter(|item| item["type"] == "InternalIP");
+    let internal = items(listed).filter(|item| item["type"] == "InternalIP");
     ReducedObject::Node {
-        addresses: addresses(listed().map(|item| &item["address"])),
+        addresses: addresses(items(listed).map(|item| &item["address"])),
         labels: labels(value),
         internal: addresses(internal.map(|item| &item["address"])),
         bridge: bridge.split(',').filter_map(|ip| ip.parse().ok()).collect(),
@@ -152,7 +158,8 @@ fn pod(value: &Value) -> Option<Pod> {
         ..Workload::default()
     };
 
-    // The API server has only a mirror of a static pod, with another UID.
+    // For a static pod, the API server has only a mirror with a different UID. Use the kubelet's
+    // UID from the annotation.
     let mirrored = &metadata["annotations"]["kubernetes.io/config.mirror"];
     let uid = mirrored.as_str().or(metadata["uid"].as_str());
     let listed = items(&status["podIPs"]).map(|item| &item["ip"]);

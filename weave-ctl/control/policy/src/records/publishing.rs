@@ -1,4 +1,5 @@
-//! Records that this host writes.
+//! Creates, signs and publishes this host's own records: documents from commands and from the
+//! policy directory, and the buckets that list its containers.
 
 use std::collections::BTreeMap;
 
@@ -14,16 +15,16 @@ use crate::PolicyError;
 use crate::document::{Document, DocumentId};
 use crate::workload::encoded_size;
 
-/// Maximum size of the containers in one record, in bytes. All records together stay far below a
-/// host's share.
+/// Maximum size of the containers in one record, in bytes. This keeps all buckets together far
+/// below a host's storage quota.
 const MAX_BUCKET_BYTES: usize = 512 << 10;
 
-/// Returns the record that has the container with this number.
+/// Returns the bucket for the container with this number.
 fn bucket_of(number: u32) -> u8 {
     (number % u32::from(BUCKETS)) as u8
 }
 
-/// Leaves out the containers for which a record has no room, the last ones first.
+/// Drops the containers that do not fit into a record. Earlier containers take precedence.
 fn truncate_to_fit(endpoints: &mut Vec<Endpoint>) {
     let mut room = MAX_BUCKET_BYTES;
 
@@ -82,8 +83,8 @@ impl PolicyRecords {
             .map_err(|why| why.at(format!("cannot publish {name}")))
     }
 
-    /// Publishes records, all or none. They win over all that this host knows, whatever the clocks
-    /// say.
+    /// Publishes records atomically. Their versions supersede every record that this host knows,
+    /// regardless of clock skew.
     pub(super) fn publish(
         &mut self,
         now: u64,
@@ -98,7 +99,8 @@ impl PolicyRecords {
             return Err(PolicyError::NotAdmin);
         }
 
-        // A withdrawal always succeeds, because it is the way out of a full store.
+        // Skip the size check for withdrawals, because they are the way to free space in a full
+        // store.
         if entries
             .iter()
             .any(|entry| entry.document.is_some() || entry.describes_host())
@@ -143,8 +145,8 @@ impl PolicyRecords {
         self.publish(now, self.own, contents.collect())
     }
 
-    /// Publishes the changes of this host's policy directory. `files` has the documents of each
-    /// file, or `None` for a file with a mistake, whose earlier documents stay.
+    /// Publishes the changes to this host's policy directory. `files` contains the documents of
+    /// each file, or `None` for an invalid file, whose earlier documents stay in force.
     ///
     /// # Errors
     /// Fails, without any change, if the documents are too large or this host may not publish them.
@@ -184,8 +186,8 @@ impl PolicyRecords {
     }
 
     /// Publishes the containers of this host. Each comes with a stable number, which selects its
-    /// record. A record is published only if it has changed or is more than a day old. See
-    /// [`Self::has_published`] for which have found room.
+    /// bucket. A bucket is only published if it has changed or is more than a day old. Containers
+    /// that don't fit are left out, which [`Self::has_published`] reveals.
     ///
     /// # Errors
     /// Fails, without any change, if the records are too large or this host may not publish them.

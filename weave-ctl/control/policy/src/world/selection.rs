@@ -11,8 +11,8 @@ use crate::selector::SelectorMatch;
 use crate::workload::{Labels, Workload};
 
 impl World {
-    /// Returns the policies whose verdicts depend on whether a host knows the container of a port.
-    /// All others treat its addresses like unknown ones.
+    /// Returns the policies whose verdicts depend on knowing the container behind `port`. All other
+    /// policies treat its addresses like any unknown address.
     pub fn policies_about(&self, port: &LocalPort) -> impl Iterator<Item = &Arc<Document>> {
         self.policies().filter(move |document| {
             Direction::BOTH
@@ -35,7 +35,8 @@ impl World {
         };
         let is_named = placed.rule.peers.iter().any(|peer| match peer {
             RulePeer::Pods(pods) => self.may_select(pods, workload),
-            // A flood is denied if it would reach a known container at a forbidden address.
+            // Address rules can depend on the container too, because a flooded frame is denied if
+            // it would reach a known container at a forbidden address.
             RulePeer::Addresses { block, except } => {
                 let is_forbidden = placed.rule.action != PolicyAction::Accept && contains(block);
                 is_egress && (is_forbidden || except.iter().any(contains))
@@ -47,8 +48,8 @@ impl World {
         is_named || (is_egress && names_ports && placed.has_named_ports())
     }
 
-    /// Returns whether a container may be among `pods`. If it has ended, its namespace may be gone,
-    /// with unknown labels.
+    /// Returns whether `pods` may select a container. If the container has exited, its namespace
+    /// may be gone too, and that namespace's labels unknown.
     fn may_select(&self, pods: &PodSelector, workload: &Workload) -> bool {
         pods.labels.selects(workload) != SelectorMatch::No
             && workload

@@ -38,8 +38,8 @@ pub fn host_routes(host: HostApiState) -> Router {
     compat::host_routes(host.kernel.clone()).merge(v1::host::routes().into_router(host.into()))
 }
 
-/// File of the reader socket in the run directory of a Kubernetes node. Its directory holds nothing
-/// else, so that a pod without privileges can mount it.
+/// Path of the reader socket within the run directory of a Kubernetes node. Its directory contains
+/// nothing else, so that it can be mounted into an unprivileged pod.
 pub const READER_SOCKET: &str = "reader/reader.sock";
 
 /// Returns the router of [`READER_SOCKET`].

@@ -27,11 +27,14 @@ pub(super) fn membership(page: &mut MetricsPage, cluster: &Cluster) {
         )
     });
     page.samples(
-        ("weave_hosts", "Number of hosts in the roster.", GAUGE),
+        "weave_hosts",
+        "Number of hosts in the roster.",
+        GAUGE,
         counts,
     );
 
-    // Ephemeral hosts are expected to disappear, and each would leave a series behind.
+    // Leave out ephemeral hosts. They are expected to disappear, and each would leave a stale time
+    // series behind.
     let absent: BTreeMap<_, _> = cluster
         .hosts
         .iter()
@@ -47,7 +50,7 @@ pub(super) fn membership(page: &mut MetricsPage, cluster: &Cluster) {
         })
         .collect();
     let help = "1 for each permanent member that this host cannot reach.";
-    page.samples(("weave_host_unreachable", help, GAUGE), absent);
+    page.samples("weave_host_unreachable", help, GAUGE, absent);
 
     let help = "1 while the cluster does not accept this host.";
     page.gauge(

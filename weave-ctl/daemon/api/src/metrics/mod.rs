@@ -40,69 +40,20 @@ pub(crate) fn render(report: &Report) -> String {
     fallbacks(&mut page, report);
     paths(&mut page, report);
 
-    if let Some(dns) = &report.dns {
-        let us = &report.router.name;
-        let count = dns.own_live.unwrap_or_else(|| {
-            dns.entries
-                .iter()
-                .filter(|entry| entry.tombstone == 0 && entry.origin == *us)
-                .count()
-        });
-        page.gauge("weave_dns_entries", "Number of DNS entries.", count);
-
-        let queries = dns
-            .queries
-            .iter()
-            .map(|(outcome, n)| (outcome.as_str(), *n));
-        let help = "DNS queries by outcome.";
-        page.labelled(
-            ("weave_dns_queries_total", help, COUNTER),
-            "outcome",
-            queries,
-        );
-    }
+    dns(&mut page, report);
 
     if let Some(fastdp) = &report.fast_datapath {
         fast_datapath(&mut page, fastdp);
     }
 
-    if let Some(sleeve) = &report.sleeve {
-        let help = "Number of packets seen by sleeve.";
-        let counters = sleeve
-            .counters
-            .iter()
-            .map(|(verdict, n)| (verdict.as_str(), *n));
-        page.labelled(
-            ("weave_sleeve_packets_total", help, COUNTER),
-            "verdict",
-            counters,
-        );
-    }
-
-    if let Some(repairs) = &report.repairs {
-        let help = "Settings of weave on this host that another program changed or deleted, and that were restored.";
-        let counts = repairs.counts.iter().map(|(kind, n)| (kind.as_str(), *n));
-        page.labelled(("weave_repairs_total", help, COUNTER), "kind", counts);
-    }
+    sleeve(&mut page, report);
+    repairs(&mut page, report);
 
     if let Some(policy_report) = &report.policy {
         policy::policy(&mut page, policy_report);
     }
 
-    if !report.networks.is_empty() {
-        let help = "Number of named networks in the cluster.";
-        let counts = count_by_state(&report.networks).map(|(count, state)| (state, count as u64));
-        page.labelled(("weave_networks", help, GAUGE), "state", counts);
-    }
-
-    if let Some((_, percent)) = report.network_pool() {
-        let help = "Share of the pool of named networks that is in use.";
-        page.gauge(
-            "weave_network_pool_used_ratio",
-            help,
-            f64::from(percent) / 100.0,
-        );
-    }
+    networks(&mut page, report);
 
     if let Some(cluster) = &report.cluster {
         membership::membership(&mut page, cluster);
@@ -115,7 +66,7 @@ pub(crate) fn render(report: &Report) -> String {
             .services
             .iter()
             .map(|service| (service.listen.as_str(), service.problems().count() as u64));
-        page.labelled(("weave_service_problems", help, GAUGE), "port", counts);
+        page.labelled("weave_service_problems", help, GAUGE, "port", counts);
     }
 
     if let Some(gossip_report) = &report.gossip {
@@ -126,6 +77,75 @@ pub(crate) fn render(report: &Report) -> String {
     }
 
     page.text
+}
+
+fn dns(page: &mut MetricsPage, report: &Report) {
+    let Some(dns) = &report.dns else {
+        return;
+    };
+
+    let us = &report.router.name;
+    let count = dns.own_live.unwrap_or_else(|| {
+        dns.entries
+            .iter()
+            .filter(|entry| entry.tombstone == 0 && entry.origin == *us)
+            .count()
+    });
+    page.gauge("weave_dns_entries", "Number of DNS entries.", count);
+
+    let queries = dns
+        .queries
+        .iter()
+        .map(|(outcome, n)| (outcome.as_str(), *n));
+    let help = "DNS queries by outcome.";
+    page.labelled("weave_dns_queries_total", help, COUNTER, "outcome", queries);
+}
+
+fn sleeve(page: &mut MetricsPage, report: &Report) {
+    let Some(sleeve) = &report.sleeve else {
+        return;
+    };
+
+    let help = "Number of packets seen by sleeve.";
+    let counters = sleeve
+        .counters
+        .iter()
+        .map(|(verdict, n)| (verdict.as_str(), *n));
+    page.labelled(
+        "weave_sleeve_packets_total",
+        help,
+        COUNTER,
+        "verdict",
+        counters,
+    );
+}
+
+fn repairs(page: &mut MetricsPage, report: &Report) {
+    let Some(repairs) = &report.repairs else {
+        return;
+    };
+
+    let help = "Settings of weave on this host that another program changed or deleted, and that were restored.";
+    let counts = repairs.counts.iter().map(|(kind, n)| (kind.as_str(), *n));
+    page.labelled("weave_repairs_total", help, COUNTER, "kind", counts);
+}
+
+/// Adds the number of named networks, and the usage of their address pool.
+fn networks(page: &mut MetricsPage, report: &Report) {
+    if !report.networks.is_empty() {
+        let help = "Number of named networks in the cluster.";
+        let counts = count_by_state(&report.networks).map(|(count, state)| (state, count as u64));
+        page.labelled("weave_networks", help, GAUGE, "state", counts);
+    }
+
+    if let Some((_, percent)) = report.network_pool() {
+        let help = "Share of the pool of named networks that is in use.";
+        page.gauge(
+            "weave_network_pool_used_ratio",
+            help,
+            f64::from(percent) / 100.0,
+        );
+    }
 }
 
 fn router(page: &mut MetricsPage, report: &Report) {
@@ -170,7 +190,7 @@ fn router(page: &mut MetricsPage, report: &Report) {
     }
 }
 
-/// Traffic and round-trip time per neighbour.
+/// Adds the traffic and round-trip time of each neighbour.
 fn neighbours(page: &mut MetricsPage, report: &Report) {
     type Pick = fn(&weave_api_types::Traffic) -> [u64; 2];
     let families: [(&str, &str, Pick); 2] = [
@@ -201,7 +221,7 @@ fn neighbours(page: &mut MetricsPage, report: &Report) {
                 })
             })
         });
-        page.samples((name, help, COUNTER), samples);
+        page.samples(name, help, COUNTER, samples);
     }
 
     let round_trips = report.router.remotes().filter_map(|(_, remote)| {
@@ -214,10 +234,10 @@ fn neighbours(page: &mut MetricsPage, report: &Report) {
         Some((labels, micros as f64 / 1e6))
     });
     let help = "Shortest recent round-trip time to a neighbour.";
-    page.samples(("weave_peer_round_trip_seconds", help, GAUGE), round_trips);
+    page.samples("weave_peer_round_trip_seconds", help, GAUGE, round_trips);
 }
 
-/// Connections that do not use the fast path, each with its reason.
+/// Adds one sample for each connection that does not use the fast path, with the reason.
 fn fallbacks(page: &mut MetricsPage, report: &Report) {
     let samples = report.router.connections.iter().filter_map(|connection| {
         let overlay = connection
@@ -233,11 +253,11 @@ fn fallbacks(page: &mut MetricsPage, report: &Report) {
         Some((labels, 1))
     });
     let help = "Connections that do not use the fast path, by reason.";
-    page.samples(("weave_connection_fallback", help, GAUGE), samples);
+    page.samples("weave_connection_fallback", help, GAUGE, samples);
 }
 
-/// The selected path of each peer. The others are only counted, so that addresses and relays create
-/// no series.
+/// Adds the metrics of each peer's selected path. Other paths are only counted, so that each
+/// address and relay does not create its own time series.
 fn paths(page: &mut MetricsPage, report: &Report) {
     let mut counts: BTreeMap<_, u64> = BTreeMap::new();
     let mut round_trips = Vec::new();
@@ -280,22 +300,22 @@ fn paths(page: &mut MetricsPage, report: &Report) {
     }
 
     page.samples(
-        ("weave_known_paths", "Number of paths to all peers.", GAUGE),
+        "weave_known_paths",
+        "Number of paths to all peers.",
+        GAUGE,
         counts,
     );
     page.samples(
-        (
-            "weave_working_paths",
-            "Number of working paths to a peer.",
-            GAUGE,
-        ),
+        "weave_working_paths",
+        "Number of working paths to a peer.",
+        GAUGE,
         working,
     );
 
     let help = "Shortest recent round-trip time of probes on the selected path to a peer.";
-    page.samples(("weave_path_round_trip_seconds", help, GAUGE), round_trips);
+    page.samples("weave_path_round_trip_seconds", help, GAUGE, round_trips);
     let help = "Share of the recent probes that were lost on the selected path to a peer.";
-    page.samples(("weave_path_loss_ratio", help, GAUGE), losses);
+    page.samples("weave_path_loss_ratio", help, GAUGE, losses);
 }
 
 fn fast_datapath(page: &mut MetricsPage, fastdp: &FastDatapath) {
@@ -305,7 +325,9 @@ fn fast_datapath(page: &mut MetricsPage, fastdp: &FastDatapath) {
         .iter()
         .map(|(verdict, n)| (verdict.as_str(), *n));
     page.labelled(
-        ("weave_fastdp_packets_total", help, COUNTER),
+        "weave_fastdp_packets_total",
+        help,
+        COUNTER,
         "verdict",
         counters,
     );
@@ -314,11 +336,7 @@ fn fast_datapath(page: &mut MetricsPage, fastdp: &FastDatapath) {
         page.gauge("weave_flows", "Number of FastDP flows.", ovs.flows);
         let help = "Number of packets that Open vSwitch has looked up.";
         let lookups = [("hit", ovs.hit), ("missed", ovs.missed), ("lost", ovs.lost)].into_iter();
-        page.labelled(
-            ("weave_ovs_lookups_total", help, COUNTER),
-            "result",
-            lookups,
-        );
+        page.labelled("weave_ovs_lookups_total", help, COUNTER, "result", lookups);
         let help = "Flows that another program deleted or added, and that were repaired.";
         page.counter("weave_ovs_flow_repairs_total", help, ovs.repairs);
     }
@@ -328,22 +346,18 @@ fn fast_datapath(page: &mut MetricsPage, fastdp: &FastDatapath) {
         .maps
         .iter()
         .map(|map| (map.name.as_str(), map.entries));
-    page.labelled(("weave_bpf_map_entries", help, GAUGE), "map", entries);
+    page.labelled("weave_bpf_map_entries", help, GAUGE, "map", entries);
 
     let help = "Maximum number of entries of the BPF maps.";
     let most = fastdp.maps.iter().map(|map| (map.name.as_str(), map.most));
-    page.labelled(("weave_bpf_map_max_entries", help, GAUGE), "map", most);
+    page.labelled("weave_bpf_map_max_entries", help, GAUGE, "map", most);
 
     let help = "Entries of BPF maps that another program changed, and that were restored.";
     let repairs = fastdp
         .repairs
         .iter()
         .map(|map| (map.name.as_str(), map.entries));
-    page.labelled(
-        ("weave_bpf_map_repairs_total", help, COUNTER),
-        "map",
-        repairs,
-    );
+    page.labelled("weave_bpf_map_repairs_total", help, COUNTER, "map", repairs);
 }
 
 fn gossip(page: &mut MetricsPage, gossip: &Gossip) {
@@ -361,7 +375,7 @@ fn gossip(page: &mut MetricsPage, gossip: &Gossip) {
         });
         let name = format!("weave_gossip_sent_{unit}_total");
         let help = format!("{what} sent.");
-        page.samples((&name, &help, COUNTER), sent);
+        page.samples(&name, &help, COUNTER, sent);
 
         let received = gossip
             .channels
@@ -369,7 +383,7 @@ fn gossip(page: &mut MetricsPage, gossip: &Gossip) {
             .map(|(name, channel)| (name.as_str(), pick(&channel.received)));
         let name = format!("weave_gossip_received_{unit}_total");
         let help = format!("{what} received.");
-        page.labelled((&name, &help, COUNTER), "channel", received);
+        page.labelled(&name, &help, COUNTER, "channel", received);
     }
 
     let skipped = gossip
@@ -378,7 +392,9 @@ fn gossip(page: &mut MetricsPage, gossip: &Gossip) {
         .map(|(name, channel)| (name.as_str(), channel.skipped));
     let help = "Invalid gossip messages.";
     page.labelled(
-        ("weave_gossip_skipped_total", help, COUNTER),
+        "weave_gossip_skipped_total",
+        help,
+        COUNTER,
         "channel",
         skipped,
     );
@@ -389,7 +405,9 @@ fn gossip(page: &mut MetricsPage, gossip: &Gossip) {
         .map(|(reason, n)| (reason.as_str(), *n));
     let help = "Gossip refused or dropped, in messages or, where the reason says so, entries.";
     page.labelled(
-        ("weave_gossip_refused_total", help, COUNTER),
+        "weave_gossip_refused_total",
+        help,
+        COUNTER,
         "reason",
         refused,
     );
@@ -430,7 +448,7 @@ fn ipam(page: &mut MetricsPage, ipam: &Ipam) {
     page.gauge("weave_max_ips", help, ipam.range_num_ips);
 }
 
-/// Number of addresses in the ring by owner.
+/// Adds the number of addresses that each peer owns in the ring.
 fn owners(page: &mut MetricsPage, ipam: &Ipam) {
     let samples = weave_compat::status::shares(ipam, "")
         .into_iter()
@@ -444,5 +462,5 @@ fn owners(page: &mut MetricsPage, ipam: &Ipam) {
             (labels, share.addresses)
         });
     let help = "Addresses of the range that each peer owns.";
-    page.samples(("weave_ipam_owned_ips", help, GAUGE), samples);
+    page.samples("weave_ipam_owned_ips", help, GAUGE, samples);
 }

@@ -1,7 +1,8 @@
 //! Writer for the Prometheus text format (0.0.4).
 //!
-//! The common libraries write OpenMetrics, which names a counter's family without `_total`. They
-//! could not reproduce Weave Net's line `# TYPE weave_connection_terminations_total`.
+//! It is written by hand because the common libraries emit OpenMetrics, which names a counter's
+//! family without `_total`. They could not reproduce Weave Net's line `# TYPE
+//! weave_connection_terminations_total`.
 
 use std::fmt::{Display, Write as _};
 
@@ -42,18 +43,22 @@ impl MetricsPage {
     /// Adds a family with one sample per key, or nothing without samples.
     pub(crate) fn labelled<'a>(
         &mut self,
-        (name, help, kind): (&str, &str, &str),
+        name: &str,
+        help: &str,
+        kind: &str,
         label: &'a str,
         samples: impl IntoIterator<Item = (&'a str, u64)>,
     ) {
         let samples = samples.into_iter().map(|(key, n)| (vec![(label, key)], n));
-        self.samples((name, help, kind), samples);
+        self.samples(name, help, kind, samples);
     }
 
     /// Adds a family with any number of samples, or nothing without samples.
     pub(crate) fn samples<'a, V: Display>(
         &mut self,
-        (name, help, kind): (&str, &str, &str),
+        name: &str,
+        help: &str,
+        kind: &str,
         samples: impl IntoIterator<Item = (Vec<(&'a str, &'a str)>, V)>,
     ) {
         let mut samples = samples.into_iter().peekable();

@@ -44,5 +44,5 @@ pub(super) fn policy(page: &mut MetricsPage, policy: &Policy) {
         (labels, rule.packets)
     });
     let help = "Packets that a rule denied, or would deny without audit mode.";
-    page.samples(("weave_policy_denied_packets_total", help, COUNTER), denied);
+    page.samples("weave_policy_denied_packets_total", help, COUNTER, denied);
 }

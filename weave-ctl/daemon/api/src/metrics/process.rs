@@ -8,13 +8,8 @@ pub(crate) fn process(page: &mut MetricsPage) {
     // The second field, the name of the program in parentheses, may contain spaces.
     let (_, fields) = stat.rsplit_once(')').unwrap_or_default();
     let fields: Vec<&str> = fields.split_whitespace().collect();
-    // proc(5) numbers the fields from 1; the third is the first one in this list.
-    let field = |n: usize| fields.get(n - 3).and_then(|f| f.parse::<u64>().ok());
-    let ticks = sysconf(nix::unistd::SysconfVar::CLK_TCK).max(1);
-    #[allow(clippy::cast_precision_loss)] // seconds with two decimals
-    let seconds = |n: u64| n as f64 / ticks as f64;
 
-    if let (Some(user), Some(system)) = (field(14), field(15)) {
+    if let (Some(user), Some(system)) = (field(&fields, 14), field(&fields, 15)) {
         let help = "Total user and system CPU time spent in seconds.";
         page.counter("process_cpu_seconds_total", help, seconds(user + system));
     }
@@ -31,14 +26,14 @@ pub(crate) fn process(page: &mut MetricsPage) {
         page.gauge("process_open_fds", help, open.count());
     }
 
-    if let Some(pages) = field(24) {
+    if let Some(pages) = field(&fields, 24) {
         let page_size = u64::try_from(sysconf(nix::unistd::SysconfVar::PAGE_SIZE)).unwrap_or(0);
         let help = "Resident memory size in bytes.";
         let bytes = pages.saturating_mul(page_size);
         page.gauge("process_resident_memory_bytes", help, bytes);
     }
 
-    if let (Some(since_boot), Some(boot)) = (field(22), boot_time()) {
+    if let (Some(since_boot), Some(boot)) = (field(&fields, 22), boot_time()) {
         let help = "Start time of the process since unix epoch in seconds.";
         page.gauge(
             "process_start_time_seconds",
@@ -47,7 +42,7 @@ pub(crate) fn process(page: &mut MetricsPage) {
         );
     }
 
-    if let Some(bytes) = field(23) {
+    if let Some(bytes) = field(&fields, 23) {
         let help = "Virtual memory size in bytes.";
         page.gauge("process_virtual_memory_bytes", help, bytes);
     }
@@ -60,6 +55,19 @@ pub(crate) fn process(page: &mut MetricsPage) {
         let help = "Maximum amount of virtual memory available in bytes.";
         page.gauge("process_virtual_memory_max_bytes", help, limit);
     }
+}
+
+/// Returns field `number` of `/proc/self/stat`, as numbered in proc(5). `fields` starts at the
+/// third field.
+fn field(fields: &[&str], number: usize) -> Option<u64> {
+    fields.get(number - 3)?.parse().ok()
+}
+
+/// Converts clock ticks to seconds.
+#[allow(clippy::cast_precision_loss)] // seconds with two decimals
+fn seconds(ticks: u64) -> f64 {
+    let ticks_per_second = sysconf(nix::unistd::SysconfVar::CLK_TCK).max(1);
+    ticks as f64 / ticks_per_second as f64
 }
 
 /// Returns a system limit or setting, or 0 if it is unknown.

@@ -21,11 +21,13 @@ use weave_types::owner::OwnerId;
 
 use super::{ApiRoutes, invalid};
 
-/// Time for which a revocation waits for confirmations. Hosts that have lost their relay need some
-/// to connect directly.
+/// Time for which a revocation waits for confirmations. Hosts that relied on the revoked host as a
+/// relay need a moment to connect directly.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Shortest and longest interval at which the hosts are asked.
-const ASK_INTERVAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// Initial interval between requests for confirmation.
+const MIN_ASK_INTERVAL: Duration = Duration::from_millis(50);
+/// Limit up to which that interval doubles.
+const MAX_ASK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn routes() -> ApiRoutes<NodeHandle> {
     ApiRoutes::new()
@@ -74,10 +76,10 @@ async fn revoke(node: NodeHandle, request: RevokeHost) -> Result<Revoked, Error>
     let mut revoked = node.revoke(request.host, key).await?;
     let key = revoked.key.parse().map_err(RequestError::internal)?;
 
-    // Hosts that were unreachable before are not waited for.
+    // Don't wait for hosts that were already unreachable.
     let absent = std::mem::take(&mut revoked.unconfirmed);
     let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
-    let mut interval = ASK_INTERVAL.0;
+    let mut interval = MIN_ASK_INTERVAL;
     loop {
         revoked.unconfirmed = node.unconfirmed(key).await?;
         if revoked.unconfirmed.iter().all(|host| absent.contains(host))
@@ -87,7 +89,7 @@ async fn revoke(node: NodeHandle, request: RevokeHost) -> Result<Revoked, Error>
         }
 
         sleep(interval).await;
-        interval = ASK_INTERVAL.1.min(2 * interval);
+        interval = MAX_ASK_INTERVAL.min(2 * interval);
     }
 }
 

@@ -14,7 +14,8 @@ use super::AdmittedRequest;
 use super::host::HostApiState;
 use super::openapi::{ApiDescription, json_body};
 
-/// A request may list all containers of the host.
+/// Route of the CNI plugin. Its body limit is high, because a request may list all containers of
+/// the host.
 pub(super) const CNI: Route = Route::post("/v1/cni", Access::Root).with_body_limit(16 << 20);
 
 pub(super) async fn find(host: Arc<HostApiState>, request: Find) -> Result<Found, Error> {
@@ -35,8 +36,8 @@ pub(super) async fn name(host: Arc<HostApiState>, request: Name) -> Result<Named
     Ok(Named { is_known })
 }
 
-/// The plugin has no JSON parser and prints the response as it is, so the runtime's format is not
-/// wrapped in ours.
+/// Executes a call from the CNI plugin. The response is in the runtime's own format, without this
+/// API's envelope, because the plugin has no JSON parser and prints it unchanged.
 pub(super) async fn run_cni(
     host: Arc<HostApiState>,
     call: AdmittedRequest,

@@ -1,4 +1,4 @@
-//! Routes that only read, which the status listener serves too.
+//! Read-only routes, which are also served on the status listener.
 
 use std::sync::atomic::Ordering;
 
@@ -33,14 +33,14 @@ pub(crate) fn routes() -> ApiRoutes<HealthState> {
 async fn ready(health: HealthState, _: CheckReady) -> Result<Done, Error> {
     let report = (health.status.report)(ReportDetail::Metrics).await?;
     let is_starting = !health.status.is_ready.load(Ordering::Acquire);
-    let hold = report.restore().map(ToString::to_string);
+    let restoring = report.restore().map(ToString::to_string);
     let cannot_allocate = report
         .ipam
         .is_some_and(|ipam| ipam.withheld || (ipam.entries.is_empty() && !ipam.can_create_ring));
 
     let reasons = [
         is_starting.then(|| "weave is starting".to_owned()),
-        hold,
+        restoring,
         health.joined.borrow().clone().err(),
         report.process.and_then(|process| process.disk_failure()),
         report.policy.and_then(|policy| policy.failure),

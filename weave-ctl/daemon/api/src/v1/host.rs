@@ -27,7 +27,7 @@ pub struct HostApiState {
     pub cni: Cni,
 }
 
-/// Returns the routes of `kubectl weave`. They change nothing, and tell no secret.
+/// Returns the routes for `kubectl weave`. They change nothing, and reveal no secrets.
 pub(crate) fn reader_routes() -> ApiRoutes<Arc<HostApiState>> {
     ApiRoutes::new()
         .with(query)

@@ -1,7 +1,8 @@
 //! Routes under `/v1` (docs/reference/api.md).
 //!
-//! A route exists only by being added to [`ApiRoutes`], which checks the caller's access before it
-//! reads the body, and records the route for the OpenAPI description. So no route can lack either.
+//! Every route is added through [`ApiRoutes`], which checks the caller's access before reading the
+//! body, and records the route for the OpenAPI description. Neither step can therefore be
+//! forgotten.
 
 pub(crate) mod cluster;
 mod endpoints;
@@ -36,8 +37,8 @@ struct AdmittedRequest {
     process: Option<CallerProcess>,
 }
 
-/// Handler without its types, so that axum's generic code is compiled once for each state and not
-/// for each route.
+/// Type-erased handler, so that axum's generic code is compiled once per state type instead of once
+/// per route.
 type Handler<S> = std::sync::Arc<
     dyn Fn(S, AdmittedRequest) -> BoxFuture<'static, Result<Response, Error>> + Send + Sync,
 >;
@@ -149,14 +150,14 @@ async fn admit(route: Route, request: Request) -> Result<AdmittedRequest, Error>
 fn parse<O: Operation>(body: &[u8]) -> Result<O, Error> {
     let json = match O::ROUTE.method {
         Method::Get => b"null",
-        // serde would also read a struct from an array.
+        // Require an object, because serde would also deserialize a struct from an array.
         Method::Post if body.trim_ascii_start().starts_with(b"{") => body,
         Method::Post => return Err(invalid("the body must be a JSON object")),
     };
 
     match serde_json::from_slice(json) {
         Ok(operation) => Ok(operation),
-        // The parser's message could quote the secret.
+        // Hide the parser's message, which could quote the secret.
         Err(_) if O::ROUTE.is_secret => Err(invalid("the body does not match the schema")),
         Err(error) => Err(invalid(error)),
     }
@@ -178,9 +179,14 @@ mod tests {
 
     #[tokio::test]
     async fn each_route_needs_its_access() {
-        let mut routes = Vec::from_iter(host::routes().handlers.iter().map(|(route, _)| *route));
+        let mut routes: Vec<_> = host::routes()
+            .handlers
+            .iter()
+            .map(|(route, _)| *route)
+            .collect();
         routes.extend(cluster::routes().handlers.iter().map(|(route, _)| *route));
         routes.extend(health::routes().handlers.iter().map(|(route, _)| *route));
+
         for route in routes {
             let needed = match route.path {
                 "/v1/ready" | "/v1/networks" | "/v1/paths" | "/v1/services"
@@ -188,6 +194,7 @@ mod tests {
                 path if path == "/v1/cni" || path.starts_with("/v1/endpoints/") => Access::Root,
                 _ => Access::Operator,
             };
+
             for access in [
                 None,
                 Some(Access::Reader),
@@ -198,6 +205,7 @@ mod tests {
                 if let Some(access) = access {
                     request.extensions_mut().insert(access);
                 }
+
                 let result = admit(route, request).await;
                 let is_refused = result.is_err_and(|error| error.code == ErrorCode::Forbidden);
                 assert_eq!(is_refused, access < Some(needed), "{route:?} {access:?}");

@@ -122,6 +122,7 @@ mod tests {
         if std::env::var_os("UPDATE_DOCS").is_some() {
             std::fs::write(path, &text).unwrap();
         }
+
         assert!(
             std::fs::read_to_string(path).unwrap() == text,
             "run: UPDATE_DOCS=1 cargo xtask test weave-api"
@@ -131,7 +132,8 @@ mod tests {
     #[test]
     fn no_two_schemas_have_the_same_name() {
         let schemas = ApiDescription::of_all_routes().schemas;
-        let by_name = BTreeMap::from_iter(schemas.clone());
+        let by_name: BTreeMap<_, _> = schemas.iter().cloned().collect();
+
         for (name, schema) in schemas {
             assert!(by_name[&name] == schema, "{name}");
         }

@@ -66,8 +66,8 @@ pub(super) async fn delete(
     Ok(PolicyChange { deleted, ..saved })
 }
 
-/// Finds the document with this name. Those of Kubernetes can't be deleted here, and get an error
-/// that says so.
+/// Finds the document with this name. Documents from Kubernetes can't be deleted here, so they
+/// produce an error that says so.
 fn find_deletable(view: &PolicyView, name: &str) -> Result<DocumentId, Error> {
     explain::find_document(view.sources.keys(), name).map_err(|why| {
         match explain::find_document(view.of_cluster.iter(), name) {

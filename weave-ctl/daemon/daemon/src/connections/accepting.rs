@@ -98,7 +98,8 @@ pub(super) async fn accept(
                     active.insert(ticket, handshakes.spawn(Arc::clone(&shared).answer(stream, remote)));
                 }
                 Err(error) => {
-                    // Out of file descriptors, or the connection has already ended.
+                    // The process is out of file descriptors, or the connection has already ended.
+                    // Pause to avoid a busy loop.
                     tracing::warn!(%error, "cannot accept a connection");
                     tokio::time::sleep(ERROR_DELAY).await;
                 }

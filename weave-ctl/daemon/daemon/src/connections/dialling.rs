@@ -35,8 +35,8 @@ fn dial_failed(
 
 impl ConnectionContext {
     /// Dials a target. `names` are the configured peers at this address, as the user wrote them.
-    /// Host names are looked up first, and an address that none of them has any more is not
-    /// dialled.
+    /// Host names are resolved again first, and the dial is skipped if all of them now point
+    /// elsewhere.
     #[tracing::instrument(skip_all, fields(address = %target))]
     pub(super) async fn dial(
         self: Arc<Self>,
@@ -45,7 +45,7 @@ impl ConnectionContext {
         effort: DialEffort,
     ) {
         if effort == DialEffort::Brief {
-            // A lookup would cost more than the attempt.
+            // Skip the DNS lookup, which would cost more than the brief attempt itself.
             return self
                 .send(self.connect(target, Dialler::Tcp(effort)).await)
                 .await;
@@ -91,9 +91,9 @@ impl ConnectionContext {
         self.send(MeshInput::UdpDialFailed { target }).await;
     }
 
-    /// Connects and performs the handshake. A peer that refuses is dialled again with what else it
-    /// may accept: the password while the cluster moves to keys, and the previous password during a
-    /// change.
+    /// Connects and performs the handshake. If the peer refuses, dials again with other credentials
+    /// that it may accept: the password while the cluster migrates to host keys, or the previous
+    /// password during a password change.
     async fn connect(&self, target: SocketAddr, dialler: Dialler<'_>) -> ConnectionTaskEvent {
         let handshake_config = self.handshake_config.borrow().clone();
         let (mut password, mut previous) = both(handshake_config.passwords.as_ref());

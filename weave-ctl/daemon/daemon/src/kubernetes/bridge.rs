@@ -11,8 +11,8 @@ use weave_firewall::expose::Masquerade;
 /// Maximum wait for an address, after which the caller reports the problem and tries again.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Exposes the addresses that `words`, the content of `WEAVE_EXPOSE_IP`, ask for. A repetition gets
-/// the same addresses.
+/// Exposes the addresses requested by `words`, the content of `WEAVE_EXPOSE_IP`. Calling it again
+/// yields the same addresses.
 pub(super) async fn expose(words: &[String], endpoints: &Endpoints) -> Result<()> {
     let (wanted, masquerade) = parse(words).context("invalid WEAVE_EXPOSE_IP")?;
     endpoints.control().node.prime().await?;
@@ -27,7 +27,8 @@ pub(super) async fn expose(words: &[String], endpoints: &Endpoints) -> Result<()
     Ok(())
 }
 
-/// Parses arguments of `weave expose`, to which Weave Net passes the variable.
+/// Parses `WEAVE_EXPOSE_IP` as arguments of `weave expose`, because Weave Net passes the variable
+/// to that command.
 fn parse(words: &[String]) -> Result<(Vec<Wanted>, Masquerade)> {
     let mut wanted = Vec::new();
     let mut masquerade = Masquerade::On;
@@ -56,16 +57,21 @@ fn parse(words: &[String]) -> Result<(Vec<Wanted>, Masquerade)> {
 mod tests {
     use super::*;
 
+    fn parsed(text: &str) -> Result<(Vec<Wanted>, Masquerade)> {
+        let words: Vec<_> = text.split_whitespace().map(str::to_owned).collect();
+        parse(&words)
+    }
+
     #[test]
     fn the_variable_takes_the_arguments_of_expose() -> Result<()> {
-        let parsed =
-            |text: &str| parse(&Vec::from_iter(text.split_whitespace().map(str::to_owned)));
         assert_eq!(parsed("")?, (vec![Wanted::Any(None)], Masquerade::On));
+
         let both = vec![Wanted::Any(None), Wanted::Exact("10.8.0.1/24".parse()?)];
         assert_eq!(
             parsed("net:default ip:10.8.0.1/24 -h node --without-masquerade")?,
             (both, Masquerade::Off)
         );
+
         for wrong in ["10.8.0.1", "224.0.0.1/24", "--what", "-h"] {
             assert!(parsed(wrong).is_err(), "{wrong}");
         }

@@ -1,4 +1,4 @@
-//! What Kubernetes learns of a node's state: the readiness of its pod, and Events.
+//! Reports a node's state to Kubernetes, through the readiness of the weave pod and through Events.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,19 +16,20 @@ use weave_node::ReportDetail;
 const JOIN_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which problems are looked for.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
-/// Time for which a finding must last. Shorter ones are a part of rollouts and of changes of the
-/// password.
+/// Time for which a finding must persist before it is reported. Brief findings are normal during
+/// rollouts and password changes.
 const LASTING: Duration = Duration::from_secs(40);
-/// Findings whose advice is wrong here: Kubernetes knows which nodes are down, and their addresses
-/// are reclaimed.
+/// Findings that are not reported, because their advice is wrong in Kubernetes: it knows which
+/// nodes are down, and their addresses are reclaimed automatically.
 const NOT_FOR_NODES: [&str; 3] = ["owner-unreachable", "target-unreachable", "peers-lost"];
 /// Interval at which an Event is repeated. Kubernetes forgets it after an hour.
 const REPEAT: Duration = Duration::from_secs(30 * 60);
 /// Maximum number of Events in one check.
 const MAX_EVENTS: usize = 20;
 
-/// Waits until this node reaches another one, or no other one is up. That is asked only once for
-/// each start: two nodes that have lost each other would otherwise take turns in being ready.
+/// Waits until this node is connected to another node, or no other node is up. The check runs only
+/// once per start. Otherwise two nodes that have lost their connection would keep taking turns at
+/// being ready.
 pub(super) async fn wait_joined(
     api: &KubeApi,
     node: &str,
@@ -58,8 +59,8 @@ pub(super) async fn wait_joined(
     }
 }
 
-/// Reports problems and warnings of `weave doctor` as Events of the node, and closed pods as Events
-/// of these. Runs for ever.
+/// Reports the problems and warnings of `weave doctor` as Events on the node. A pod that is blocked
+/// because its rules are too large gets an Event of its own. Runs forever.
 pub(super) async fn report_events(api: &KubeApi, node: &str, status: &StatusSource) {
     let mut sent = BTreeMap::<_, Instant>::new();
     let mut since = BTreeMap::<_, Instant>::new();

@@ -11,7 +11,7 @@ use weave_node_handle::NodeHandle;
 
 use super::{RETRY_DELAY, retry};
 
-/// Copies the password in the operator's own Secret to that of the cluster, whenever it changes.
+/// Copies the password from the operator's own Secret to the cluster's Secret whenever it changes.
 pub(super) async fn publish(api: &KubeApi, name: &str) {
     let mut states = api.watch_secret(name);
     while let Some(state) = states.next().await {
@@ -55,8 +55,8 @@ pub(super) async fn keep_filled(api: &KubeApi) {
     }
 }
 
-/// Uses the password of the cluster instead of `current`. A daemon without one has to start again,
-/// which `restart` asks for.
+/// Switches to the password in the cluster's Secret whenever that differs from `current`. A daemon
+/// that has no password yet must restart to use one, so the first password is sent to `restart`.
 pub(super) async fn follow(
     api: &KubeApi,
     node: &NodeHandle,
@@ -91,7 +91,8 @@ pub(super) async fn follow(
                     is_changing = true;
                 }
             }
-            // This fails as long as a neighbour has the previous password.
+            // Keep trying to finish the change, which fails while any neighbour still uses the
+            // previous password.
             () = sleep(RETRY_DELAY), if is_changing => {
                 is_changing = node.finish_password(FinishPassword { force: false }).await.is_err();
             }

@@ -46,8 +46,7 @@ pub(super) async fn limit_inherited_pods(
     Ok(())
 }
 
-/// The parts of the daemon that take over network policy from `weave-npc`, without a moment in
-/// which none applies.
+/// Takes over network policy from `weave-npc`, without any gap in enforcement.
 pub(super) struct NpcTakeover<'a> {
     pub(super) node: &'a NodeHandle,
     pub(super) host: &'a HostHandle,
@@ -58,8 +57,8 @@ pub(super) struct NpcTakeover<'a> {
 }
 
 impl NpcTakeover<'_> {
-    /// Waits until weave's rules are in force, if those of `weave-npc` are. Until then the node is
-    /// not ready, which stops a rollout.
+    /// If the rules of `weave-npc` are still active, waits until weave's own rules are in force.
+    /// The node is not ready until then, which pauses a rollout.
     ///
     /// # Errors
     /// If the daemon stops.
@@ -111,7 +110,7 @@ impl NpcTakeover<'_> {
             ));
         }
 
-        // The warnings are ignored, because they are also about other nodes. The report has this
+        // Ignore the returned warnings, which also cover other nodes. The report contains this
         // node's own result.
         self.node.policies_enforced().await?;
         let report = (self.status.report)(ReportDetail::Metrics).await?;

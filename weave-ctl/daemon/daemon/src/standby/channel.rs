@@ -27,20 +27,20 @@ const MAX_MESSAGE: usize = 8192;
 /// Message to the standby process.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum StandbyRequest {
-    /// A daemon's first message. The answer is a [`StandbyReply::Socket`] for each held socket,
-    /// then [`StandbyReply::Welcome`].
+    /// A daemon's first message. The answer is a [`StandbyReply::Socket`] for each socket that the
+    /// standby process keeps, followed by [`StandbyReply::Welcome`].
     Hello {
         /// Whether another daemon follows if this one crashes.
         is_supervised: bool,
         data_dir: PathBuf,
     },
-    /// Hold the attached socket. `is_served`: the daemon answers its requests.
+    /// Keep the attached socket open. `is_served` says whether the daemon answers its requests.
     Hold {
         key: SocketKey,
         is_served: bool,
     },
     Release(SocketKey),
-    /// The daemon makes progress.
+    /// The daemon is alive and making progress.
     Heartbeat,
     /// Whether another daemon follows when this connection ends.
     ExpectRestart(bool),
@@ -51,9 +51,10 @@ pub(super) enum StandbyRequest {
 /// Message from the standby process.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum StandbyReply {
-    /// The attached socket is held.
+    /// One of the sockets that the standby process keeps, attached to this message.
     Socket(SocketKey),
-    /// `is_service`: systemd restarts the standby process when it ends.
+    /// Ends the list of sockets. `program` identifies the standby process's executable, and
+    /// `is_service` says whether systemd restarts the process when it exits.
     Welcome {
         program: Option<FileId>,
         is_service: bool,
@@ -156,7 +157,7 @@ impl StandbyChannel {
                 };
 
             let mut socket = None;
-            // Without a free descriptor, the message arrives without its socket.
+            // If this process has no free descriptor, the message arrives without its socket.
             for message in received.cmsgs().into_iter().flatten() {
                 if let ControlMessageOwned::ScmRights(descriptors) = message {
                     for descriptor in descriptors {

@@ -11,9 +11,9 @@ use weave_sockets::SocketKey;
 /// Sockets that systemd has passed to this process.
 #[derive(Default)]
 pub(super) struct PassedSockets {
-    /// Those that an earlier standby process has stored.
+    /// Sockets that an earlier standby process has stored.
     pub(super) stored: Vec<(SocketKey, OwnedFd)>,
-    /// Those of `weave-plugin.socket`.
+    /// Sockets from the socket unit `weave-plugin.socket`.
     pub(super) activated: Vec<OwnedFd>,
 }
 
@@ -33,7 +33,7 @@ pub(super) fn take_passed() -> io::Result<PassedSockets> {
 
 pub(super) fn add(key: &SocketKey, socket: &OwnedFd) {
     let name = encode(key);
-    // systemd would otherwise close a UDP socket when an ICMP error arrives for it.
+    // Turn off polling, or systemd would close a UDP socket when an ICMP error arrives for it.
     let message = [
         NotifyState::FdStore,
         NotifyState::FdName(&name),

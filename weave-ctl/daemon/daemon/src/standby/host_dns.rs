@@ -1,9 +1,9 @@
-//! Record of the DNS server at the host's addresses, which containers of the proxy and of `weave
-//! dns-args` use.
+//! Hands the DNS server at the host's addresses over to the standby process. That server is used by
+//! containers started through the proxy or with `weave dns-args`.
 //!
-//! The daemon writes the record. As long as it exists, the standby process keeps the server's
-//! sockets and answers on them in the daemon's place. It's removed when the daemon is stopped and
-//! no running container has that nameserver.
+//! The daemon writes a `DnsHandover` record. As long as the record exists, the standby process
+//! keeps the server's sockets and answers on them in the daemon's place. The record is removed once
+//! the daemon is stopped and no running container uses that nameserver.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,9 +17,9 @@ use weave_os::file;
 
 /// File name in the run directory.
 const FILE_NAME: &str = "weave-dns.json";
-/// Timeout for Docker's answers. A daemon that stops waits for them.
+/// Timeout for Docker's answers. It is short, because a stopping daemon waits for them.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time limit for a look at all containers, for which only a command waits.
+/// Timeout for inspecting all containers. It can be longer, because only a command waits for it.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Serialize, Deserialize)]
@@ -73,8 +73,8 @@ pub async fn container_losses(run_dir: &Path, default_engine: Option<&EngineUrl>
     found.unwrap_or_else(|_| vec![unknown.to_owned()])
 }
 
-/// Returns whether a running container has the recorded nameserver. If Docker is too slow to tell,
-/// one may have. Blocks, while another thread drives the runtime.
+/// Returns whether a running container uses the recorded nameserver, assuming that one does if
+/// Docker is too slow to answer. This blocks, so another thread must drive the runtime.
 pub(super) fn has_clients(run_dir: &Path, runtime: &Handle) -> bool {
     let Some(record) = DnsHandover::read(run_dir) else {
         return false;

@@ -1,9 +1,9 @@
 //! The sockets of the standby process, and the tasks that answer on them.
 //!
-//! A socket is *served* while the connected daemon answers on it, and *unserved* otherwise. The
-//! time since the last heartbeat for it decides its [`SocketDuty`]. A heartbeat for a served socket
-//! stops the task that answers in the daemon's place. The sockets that systemd has created stay
-//! open when the daemon releases them.
+//! `SocketHolder` keeps the sockets open. A socket is *served* while the connected daemon answers
+//! on it, and *unserved* otherwise. The time since its last heartbeat determines its
+//! [`SocketDuty`]. A heartbeat for a served socket stops the task that answers in the daemon's
+//! place. Sockets that systemd has created stay open when the daemon releases them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,7 +34,7 @@ const MAX_REFUSED: usize = 256;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum SocketCreator {
     Weave,
-    /// `weave-plugin.socket`, which also removes it.
+    /// The socket unit `weave-plugin.socket`, which also removes the socket.
     Systemd,
 }
 
@@ -73,15 +73,15 @@ impl SocketKeeper {
     pub(super) fn sockets(&self) -> Vec<(SocketKey, Arc<OwnedFd>)> {
         self.sockets
             .iter()
-            .map(|(key, held)| (key.clone(), Arc::clone(&held.socket)))
+            .map(|(key, kept)| (key.clone(), Arc::clone(&kept.socket)))
             .collect()
     }
 
-    /// Holds a socket, in place of any other with the same key.
+    /// Keeps a socket open, replacing any other with the same key.
     pub(super) fn keep(&mut self, key: SocketKey, socket: OwnedFd, creator: SocketCreator) {
         let inode = |socket: &OwnedFd| fstat(socket).map(|status| status.st_ino);
         match self.sockets.get(&key) {
-            Some(held) if inode(&held.socket) == inode(&socket) => return,
+            Some(kept) if inode(&kept.socket) == inode(&socket) => return,
             Some(_) => descriptor_store::remove(&key),
             None => {}
         }
@@ -90,7 +90,7 @@ impl SocketKeeper {
             descriptor_store::add(&key, &socket);
         }
 
-        let held = StandbySocket {
+        let kept = StandbySocket {
             socket: Arc::new(socket),
             file: SocketFile::of(&key),
             creator,
@@ -98,13 +98,13 @@ impl SocketKeeper {
             unserved: Duration::ZERO,
             responder: None,
         };
-        self.sockets.insert(key, held);
+        self.sockets.insert(key, kept);
     }
 
     pub(super) fn set_served(&mut self, key: &SocketKey, is_served: bool) {
-        if let Some(held) = self.sockets.get_mut(key) {
-            held.is_served = is_served;
-            held.heartbeat();
+        if let Some(kept) = self.sockets.get_mut(key) {
+            kept.is_served = is_served;
+            kept.heartbeat();
         }
     }
 
@@ -121,13 +121,13 @@ impl SocketKeeper {
         if self
             .sockets
             .get(key)
-            .is_none_or(|held| held.creator == SocketCreator::Systemd)
+            .is_none_or(|kept| kept.creator == SocketCreator::Systemd)
         {
             return;
         }
 
         descriptor_store::remove(key);
-        if let Some(file) = self.sockets.remove(key).and_then(|held| held.file) {
+        if let Some(file) = self.sockets.remove(key).and_then(|kept| kept.file) {
             file.remove();
         }
     }
@@ -142,8 +142,8 @@ impl SocketKeeper {
 
     pub(super) fn heartbeat(&mut self) {
         self.last_heartbeat = Instant::now();
-        for held in self.sockets.values_mut() {
-            held.heartbeat();
+        for kept in self.sockets.values_mut() {
+            kept.heartbeat();
         }
     }
 
@@ -153,14 +153,14 @@ impl SocketKeeper {
             && self
                 .sockets
                 .values()
-                .all(|held| held.is_served && held.unserved < LATE_HEARTBEAT)
+                .all(|kept| kept.is_served && kept.unserved < LATE_HEARTBEAT)
     }
 
     /// Handles the end of the daemon's connection.
     pub(super) fn disconnect(&mut self, next: DaemonPresence) {
         self.daemon = next;
-        for held in self.sockets.values_mut() {
-            held.is_served = false;
+        for kept in self.sockets.values_mut() {
+            kept.is_served = false;
         }
         self.advance(Duration::ZERO);
     }
@@ -184,7 +184,8 @@ impl SocketKeeper {
         }
     }
 
-    /// Lets time pass, and carries out the duty for each socket.
+    /// Advances the timers by `elapsed`, and then keeps, answers on or closes each socket as its
+    /// duty requires.
     pub(super) fn advance(&mut self, elapsed: Duration) {
         self.daemon.advance(elapsed);
         let host_dns = DnsHandover::read(&self.run_dir).map(|record| record.settings);
@@ -195,16 +196,16 @@ impl SocketKeeper {
         }
 
         let mut obsolete = Vec::new();
-        for (key, held) in &mut self.sockets {
-            held.unserved += elapsed;
+        for (key, kept) in &mut self.sockets {
+            kept.unserved += elapsed;
             let dns = host_dns.as_ref().filter(|dns| dns.keys().contains(key));
             let duty = match dns {
-                Some(_) => self.daemon.host_dns_duty(held.unserved),
-                None => self.daemon.duty(key, held.unserved),
+                Some(_) => self.daemon.host_dns_duty(kept.unserved),
+                None => self.daemon.duty(key, kept.unserved),
             };
             match duty {
-                SocketDuty::Wait => held.responder = None,
-                SocketDuty::Answer => held.answer(key, self.daemon, &self.data_dir, dns),
+                SocketDuty::Wait => kept.responder = None,
+                SocketDuty::Answer => kept.answer(key, self.daemon, &self.data_dir, dns),
                 SocketDuty::Close => obsolete.push(key.clone()),
             }
         }
@@ -258,7 +259,7 @@ impl StandbySocket {
         });
     }
 
-    /// Closes waiting connections, so that their clients don't hang. All held listeners are
+    /// Closes waiting connections, so that their clients don't hang. All stored listeners are
     /// non-blocking.
     fn refuse_connections(&self) {
         for _ in 0..MAX_REFUSED {

@@ -58,9 +58,9 @@ impl Drop for ServingGuard {
 }
 
 impl StandbyLink {
-    /// Returns the link, and a blocking function that takes over the sockets of the standby
-    /// process, or starts one. If that function is dropped, the link does nothing, as in a
-    /// container, which no process can outlive.
+    /// Returns the link, and a blocking function that takes over the sockets of the standby process
+    /// or starts a new one. If that function is dropped, the link does nothing. This is used inside
+    /// a container, where no process can outlive the daemon.
     pub(crate) fn new(
         paths: Paths,
         is_supervised: bool,
@@ -70,7 +70,8 @@ impl StandbyLink {
         let mut mirror = SocketMirror {
             paths,
             is_supervised,
-            // The unit that has the watchdog also starts the standby service.
+            // If systemd's watchdog is enabled, this is weave's own unit, which also starts the
+            // standby service.
             is_service: sd_notify::watchdog_enabled().is_some(),
             connection: None,
             serving_since: None,
@@ -126,8 +127,8 @@ impl StandbyLink {
 struct SocketMirror {
     paths: Paths,
     is_supervised: bool,
-    /// Whether systemd starts the standby process. Only that one has the sockets of
-    /// `weave-plugin.socket`.
+    /// Whether systemd starts the standby process. Only a process started that way has the sockets
+    /// of `weave-plugin.socket`.
     is_service: bool,
     connection: Option<StandbyConnection>,
     serving_since: Option<Instant>,
@@ -137,11 +138,12 @@ struct SocketMirror {
 
 struct StandbyConnection {
     channel: StandbyChannel,
-    /// Sockets that the standby process holds.
+    /// Sockets that the standby process keeps open.
     mirrored: BTreeMap<SocketKey, MirroredSocket>,
     /// Whether nothing has happened since `mirrored` was compared with the table.
     is_current: bool,
-    /// Whether it runs another program than this daemon, as after an upgrade.
+    /// Whether the standby process runs a different executable from this daemon, as after an
+    /// upgrade.
     is_outdated: bool,
 }
 
@@ -189,8 +191,8 @@ impl SocketMirror {
             .serving_since
             .is_some_and(|since| since.elapsed() >= CLAIM_TIMEOUT)
         {
-            // A container's sockets can be claimed only when Docker answers, so its adapter
-            // releases them itself.
+            // Skip containers' sockets. They can only be claimed once Docker answers, so the Docker
+            // adapter releases them itself.
             weave_sockets::release(|key, unclaimed| {
                 unclaimed >= CLAIM_TIMEOUT && !matches!(key, SocketKey::Container(..))
             });
@@ -201,7 +203,8 @@ impl SocketMirror {
         let is_serving = self.serving_since.is_some();
         if let Some(connection) = &mut self.connection {
             match connection.update(is_serving, has_heartbeat) {
-                // The old process stays until the new program has shown that it can start.
+                // Upgrade only once this daemon is serving, which proves that the new executable
+                // can start.
                 Ok(()) if connection.is_outdated && is_serving => {
                     tracing::info!("upgrading the standby process")
                 }
@@ -216,9 +219,10 @@ impl SocketMirror {
 
         self.replace();
         if let Some(connection) = &mut self.connection {
-            // systemd may be set up to run another program, and would only start that again.
+            // Don't try to upgrade again. systemd may be configured with a different executable,
+            // and would just restart that one.
             connection.is_outdated = false;
-            // The next update finds the same error.
+            // Ignore an error here, because the next update will run into it again.
             let _ = connection.update(is_serving, has_heartbeat);
         }
     }

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 use channel::{StandbyChannel, StandbyRequest};
 pub use host_dns::{container_losses, keeps_dns_port, release_dns_port};
-pub(crate) use link::StandbyLink;
+pub(crate) use link::{ServingGuard, StandbyLink};
 pub use process::run;
 use weave_process::helper::STANDBY;
 use weave_process::lock::DaemonLock;

@@ -21,8 +21,8 @@ use super::schedule::DaemonPresence;
 use super::{STANDBY, descriptor_store, host_dns};
 
 const TICK: Duration = Duration::from_millis(500);
-/// The same while the daemon does all the work. After a heartbeat that is not yet late, it delays
-/// no failover.
+/// Tick interval while the daemon serves all sockets. It is only used while heartbeats are on time,
+/// so it never delays a failover.
 const IDLE_TICK: Duration = Duration::from_secs(2);
 /// Interval between checks for containers that use the host's DNS port while the daemon is stopped.
 const DNS_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -52,7 +52,8 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
     crate::raise_file_limit()?;
     STANDBY.set_process_name();
 
-    // After a reboot, a stale PID file may name this process.
+    // End any earlier standby process, unless the PID file names this one, as a stale file may
+    // after a reboot.
     if STANDBY.recorded_pid(&paths.run_dir) != Some(std::process::id().cast_signed()) {
         STANDBY.end(&paths.run_dir);
     }
@@ -92,8 +93,8 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
 
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
     runtime.block_on(async {
-        // Without its socket file no daemon can find this process, which would then block that
-        // daemon's ports.
+        // Exit if the socket file is removed or replaced. No daemon could find this process any
+        // more, and it would block that daemon's ports.
         while FileId::of(&address) == own_file {
             tokio::select! {
                 elapsed = standby.pause() => standby.tick(elapsed),
@@ -251,7 +252,8 @@ impl StandbyProcess {
         Ok(())
     }
 
-    /// Passes all sockets to a daemon. The lock is free meanwhile, because the daemon may hang.
+    /// Passes all sockets to a daemon. The lock is released before sending, because the daemon may
+    /// hang.
     fn welcome(&self, channel: &StandbyChannel) -> io::Result<()> {
         let sockets = lock(&self.holder).sockets();
         for (key, socket) in sockets {

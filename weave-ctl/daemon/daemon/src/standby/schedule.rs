@@ -4,8 +4,8 @@
 //! expected again or *stopped* when its connection ends. A daemon that is expected for too long
 //! counts as stopped.
 //!
-//! Durations are sums of the standby process's own ticks. Time in which the whole host stood still
-//! doesn't count.
+//! Durations are sums of the standby process's own ticks, so time during which the whole host was
+//! suspended doesn't count.
 
 use std::time::Duration;
 
@@ -70,8 +70,8 @@ impl DaemonPresence {
     }
 
     /// Like [`DaemonPresence::duty`], for a DNS socket of the host that containers may depend on.
-    /// Queries for names of the cluster fail once they are read, so they stay queued for as long as
-    /// resolvers wait.
+    /// The standby process cannot answer queries for cluster names, so it leaves them queued for as
+    /// long as resolvers will wait.
     pub(super) fn host_dns_duty(self, unserved: Duration) -> SocketDuty {
         if self == Self::Stopped || unserved >= CLIENT_DELAY {
             SocketDuty::Answer
@@ -94,8 +94,8 @@ impl DaemonPresence {
                 SocketDuty::Close
             }
             SocketKey::Tcp(_) | SocketKey::Unix(_) if is_overdue => SocketDuty::Answer,
-            // A resolver moves on to its next server at once if this port is closed, and only root
-            // can get its queries.
+            // Close the DNS port, so that resolvers move on to their next server at once. This is
+            // safe because only root can take over the port's queries.
             SocketKey::Udp(address, _)
                 if is_overdue && matches!(address.port(), PORT | REDIRECTED_PORT) =>
             {
@@ -126,6 +126,7 @@ mod tests {
                 SocketDuty::Answer
             );
         }
+
         assert_eq!(
             DaemonPresence::EXPECTED.duty(&key, Duration::from_secs(3)),
             SocketDuty::Wait
@@ -138,6 +139,7 @@ mod tests {
             assert_eq!(daemon.host_dns_duty(DNS_DELAY), SocketDuty::Wait);
             assert_eq!(daemon.host_dns_duty(CLIENT_DELAY), SocketDuty::Answer);
         }
+
         assert_eq!(
             DaemonPresence::Stopped.host_dns_duty(Duration::ZERO),
             SocketDuty::Answer
@@ -150,6 +152,7 @@ mod tests {
         let mut daemon = DaemonPresence::EXPECTED;
         daemon.advance(RESTART_TIMEOUT);
         assert_eq!(daemon.duty(&key, RESTART_TIMEOUT), SocketDuty::Wait);
+
         daemon.advance(Duration::from_secs(1));
         assert_eq!(daemon.duty(&key, RESTART_TIMEOUT), SocketDuty::Close);
     }

@@ -1,4 +1,8 @@
 //! Listening sockets: the mesh, the HTTP interfaces and WeaveDNS.
+//!
+//! An unprivileged user can bind one of the daemon's ports first, and that must not keep the daemon
+//! from starting. `Listeners` therefore contains futures that resolve once their port is free, and
+//! `PortConflicts` records which ports are still occupied.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -30,7 +34,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// of ephemeral ports.
 const SPARE_DNS_PORTS: RangeInclusive<u16> = 61_000..=u16::MAX;
 
-/// A listener that is ready at once, or when another user has given up its port.
+/// A future that yields a listener: at once if its port is free, otherwise after the process that
+/// occupies the port has closed it.
 pub(super) type Pending<T> = BoxFuture<'static, T>;
 
 /// Ports of the daemon that unprivileged users occupy. Clones share the list.
@@ -134,7 +139,8 @@ async fn bind_reader(run_dir: &Path) -> io::Result<Listener> {
 /// Listening sockets of the mesh and the HTTP APIs.
 pub(super) struct Listeners {
     pub(super) mesh: Pending<(TcpListener, SocketClaim)>,
-    /// Control, status, metrics and the reader socket.
+    /// HTTP listeners, in this order: control API, status API, metrics, and the socket for
+    /// `kubectl weave`.
     pub(super) http: [Vec<Pending<Listener>>; 4],
 }
 
@@ -193,7 +199,8 @@ impl Listeners {
             conflicts
                 .open_http(&options.config.status_addr, Some(&guard))
                 .await?,
-            // Not guarded: metrics are often read by a Prometheus in a container.
+            // The guard would refuse requests from containers, and Prometheus often runs in one, so the
+            // metrics listener has none.
             conflicts
                 .open_http(&options.config.metrics_addr, None)
                 .await?,
@@ -213,8 +220,8 @@ impl Listeners {
     }
 }
 
-/// Starts the DNS server, unless WeaveDNS is disabled. The host tells it the addresses that
-/// containers can reach.
+/// Starts the DNS server, unless WeaveDNS is disabled. The reconciler later tells the server which
+/// of this host's addresses containers can reach.
 pub(super) fn start_dns(
     options: &LaunchOptions,
     node: &NodeHandle,
@@ -241,7 +248,7 @@ pub(super) fn start_dns(
         awaits_policy: weave_reconciler::policy::inherited_rules(&options.paths.bpf_dir).is_some(),
     };
 
-    // Queries may arrive before the node runs.
+    // Queries may arrive before the node has filled the zone, so mark the zone as incomplete.
     node.zone().write().gaps = weave_names::gaps::ZoneGaps::Everything;
     node.zone().write().awaits_docker = options.docker_api.is_some();
     let started = DnsServer::start(config.clone(), node.zone().clone());
@@ -257,8 +264,9 @@ pub(super) fn start_dns(
     Ok(Some(server))
 }
 
-/// Keeps WeaveDNS from binding port 53, unless the user has chosen its address. For hosts with a
-/// key, which need not behave like Weave Net.
+/// Moves WeaveDNS from port 53 to another port, to which the firewall redirects queries. Does
+/// nothing if the user has chosen a listen address. Only hosts with a host key do this, because
+/// they need not behave like Weave Net.
 pub(super) async fn leave_dns_port_free(options: &mut LaunchOptions, nl: &Netlink) {
     let traffic = options.traffic();
     let Some(dns) = options.dns.as_mut().filter(|dns| dns.listen.is_none()) else {
@@ -276,8 +284,8 @@ pub(super) async fn leave_dns_port_free(options: &mut LaunchOptions, nl: &Netlin
     }
 
     dns.redirected_port = Some(choose_dns_port(REDIRECTED_PORT));
-    // The daemon before may have had no key. Its sockets would get the queries, and nobody would
-    // read them.
+    // The previous daemon may have listened on port 53 and passed its sockets on. Close them, or
+    // they would receive queries that nobody reads.
     weave_sockets::release(
         |key, _| matches!(key, SocketKey::Tcp(address) | SocketKey::Udp(address, _) if address.port() == PORT),
     );
@@ -286,30 +294,32 @@ pub(super) async fn leave_dns_port_free(options: &mut LaunchOptions, nl: &Netlin
     }
 }
 
-/// Returns whether `nft` hung or lacked resources, which says nothing about what the host supports.
+/// Returns whether `nft` timed out or ran out of resources. Such a failure does not mean that the
+/// host cannot redirect DNS queries.
 fn is_transient(error: &NetError) -> bool {
     let NetError::Kernel { source, .. } = error else {
         return false;
     };
-    let lacks_resources = matches!(
+    let is_out_of_resources = matches!(
         source.raw_os_error(),
         Some(libc::EAGAIN | libc::ENOMEM | libc::EMFILE | libc::ENFILE)
     );
-    lacks_resources || source.kind() == io::ErrorKind::TimedOut
+    is_out_of_resources || source.kind() == io::ErrorKind::TimedOut
 }
 
-/// Returns the first port that is free, or that the previous daemon has left to this one.
+/// Returns the first port that is free for both UDP and TCP, starting with `preferred`. A port whose
+/// sockets were inherited from the previous daemon counts as free.
 fn choose_dns_port(preferred: u16) -> u16 {
-    let held = weave_sockets::snapshot();
+    let inherited = weave_sockets::snapshot();
     std::iter::once(preferred)
         .chain(SPARE_DNS_PORTS)
         .find(|port| {
             let own = SocketAddr::from((Ipv4Addr::LOCALHOST, *port));
             let any = SocketAddr::from((Ipv4Addr::UNSPECIFIED, *port));
-            let has_udp = held.contains_key(&SocketKey::Udp(own, 0))
+            let has_udp = inherited.contains_key(&SocketKey::Udp(own, 0))
                 || std::net::UdpSocket::bind(any).is_ok();
-            let has_tcp =
-                held.contains_key(&SocketKey::Tcp(own)) || std::net::TcpListener::bind(any).is_ok();
+            let has_tcp = inherited.contains_key(&SocketKey::Tcp(own))
+                || std::net::TcpListener::bind(any).is_ok();
             has_udp && has_tcp
         })
         .unwrap_or(preferred)
@@ -328,6 +338,7 @@ mod tests {
             action: String::new(),
             source,
         };
+
         assert!(is_transient(&failure(io::ErrorKind::TimedOut.into())));
         assert!(is_transient(&failure(io::Error::from_raw_os_error(
             libc::EAGAIN
@@ -340,6 +351,7 @@ mod tests {
     fn dns_avoids_an_occupied_port() {
         let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let tcp = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+
         for occupied in [udp.local_addr().unwrap(), tcp.local_addr().unwrap()] {
             let chosen = choose_dns_port(occupied.port());
             assert_ne!(chosen, occupied.port());
@@ -353,14 +365,18 @@ mod tests {
         let socket = dir.path().join("s");
         let conflicts = PortConflicts::default();
         let list = format!("127.0.0.1:0, ,{}", socket.display());
+
         let listeners = conflicts.open_http(&list, None).await.unwrap();
+
         assert_eq!(listeners.len(), 2);
         assert_eq!(
             socket.metadata().unwrap().permissions().mode() & 0o777,
             0o660
         );
+
         drop(listeners);
         assert!(!socket.exists());
+
         assert!(conflicts.open_http("", None).await.unwrap().is_empty());
         assert!(
             conflicts

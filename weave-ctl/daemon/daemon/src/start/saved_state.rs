@@ -1,9 +1,9 @@
 //! First phase of the start: loads the saved state, determines the identity of this host, and
 //! chooses the initial peers.
 //!
-//! `SavedState` refuses options that contradict the store, imports the data of Weave Net 2 at the
-//! first launch, and notices a lost data directory. `InitialPeers` tells a launch from a restart,
-//! which decides whether the given or the saved peers are dialled.
+//! `SavedState` rejects options that contradict the store, imports the data of Weave Net 2 at the
+//! first launch, and detects a lost data directory. `InitialPeers` distinguishes a launch, which
+//! dials the peers on the command line, from a restart, which dials the saved peers.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -29,7 +29,8 @@ use crate::data_loss::{self, PreviousInstallation};
 use crate::options::LaunchOptions;
 use crate::peer_name;
 
-/// Flag (a named value in the store) with the peers of the command line.
+/// Name of the flag that records the peers given on the command line. A flag is a named string in
+/// the store.
 const LAUNCHED_WITH: &str = "launched-with";
 
 /// Flag with the identifier of the `weave launch` invocation. A start with the same identifier is a
@@ -78,19 +79,7 @@ impl SavedState {
             None
         };
 
-        let root = Path::new("/");
-        let sources = peer_name::PeerNameSources {
-            given: options.name,
-            persisted: match &stored.identity {
-                Some(known) => Some(known.name),
-                None => previous.as_ref().and_then(|previous| previous.name),
-            },
-            bridge: bridge.and_then(|link| link.mac),
-            root,
-            host_root: root,
-        };
-        let name = peer_name::peer_name(&sources, &mut rand::rng())?;
-
+        let name = choose_peer_name(options, &stored, previous.as_ref(), bridge)?;
         let now = SystemTime::UNIX_EPOCH
             .elapsed()
             .unwrap_or_default()
@@ -98,21 +87,12 @@ impl SavedState {
         let mut identity =
             PeerIdentity::for_name(stored.identity.take(), name, now, &mut rand::rng());
 
-        tracing::info!("Our name is {name}({})", options.nickname);
-        if let Some(why) = &identity.renamed {
-            tracing::info!(reason = %why, "this host has changed its peer name");
-        }
-        if is_encrypted {
-            tracing::info!("Communication between peers via untrusted networks is encrypted.")
-        } else {
-            tracing::info!("Communication between peers is unencrypted.")
-        }
-
+        log_identity(options, name, &identity, is_encrypted);
         record_encryption(store, &stored, is_encrypted)?;
 
         let returned = stored.flags.get(RETURNED).filter(|file| !file.is_empty());
-        // If the file has changed, Weave Net 2 has run since `weave stop --for-weave-net`: its
-        // newer state is imported.
+        // `weave stop --for-weave-net` saves a fingerprint of Weave Net 2's data file. If the file has
+        // changed since, Weave Net 2 has run in the meantime, so import its newer state.
         let is_newer = returned.is_some_and(|file| *file != legacy::fingerprint(data_dir));
         let has_returned = returned.is_some();
         if first_launch || is_newer {
@@ -156,8 +136,49 @@ impl SavedState {
     }
 }
 
-/// Saves whether this run is encrypted, and forgets the remembered peers if the previous run was
-/// not.
+/// Determines this host's peer name from the options, the saved state and the bridge's MAC address.
+fn choose_peer_name(
+    options: &LaunchOptions,
+    stored: &StoredState,
+    previous: Option<&PreviousInstallation>,
+    bridge: Option<&Link>,
+) -> anyhow::Result<PeerName> {
+    let root = Path::new("/");
+    let sources = peer_name::PeerNameSources {
+        given: options.name,
+        persisted: match &stored.identity {
+            Some(known) => Some(known.name),
+            None => previous.and_then(|previous| previous.name),
+        },
+        bridge: bridge.and_then(|link| link.mac),
+        root,
+        host_root: root,
+    };
+
+    Ok(peer_name::peer_name(&sources, &mut rand::rng())?)
+}
+
+/// Logs the name of this host, and whether its connections are encrypted.
+fn log_identity(
+    options: &LaunchOptions,
+    name: PeerName,
+    identity: &PeerIdentity,
+    is_encrypted: bool,
+) {
+    tracing::info!("Our name is {name}({})", options.nickname);
+    if let Some(why) = &identity.renamed {
+        tracing::info!(reason = %why, "this host has changed its peer name");
+    }
+
+    if is_encrypted {
+        tracing::info!("Communication between peers via untrusted networks is encrypted.")
+    } else {
+        tracing::info!("Communication between peers is unencrypted.")
+    }
+}
+
+/// Saves whether this run is encrypted. If it is and the previous run was not, forgets the peers
+/// that this host has discovered.
 fn record_encryption(
     store: &Store,
     stored: &StoredState,
@@ -176,14 +197,15 @@ fn record_encryption(
     Ok(())
 }
 
-/// Keeps Weave Net from starting on this Kubernetes node with data that weave is about to make
-/// outdated.
+/// Replaces Weave Net's data file with a placeholder, so that Weave Net cannot start on this
+/// Kubernetes node with address allocations that weave has since changed.
 fn lock_out_weave_net(store: &Store, data_dir: &Path) -> anyhow::Result<()> {
     if placeholder::is_installed(data_dir) {
         return Ok(());
     }
 
-    // The file is the only copy of the node's addresses until the store has reached the disk.
+    // Weave Net's file is the only copy of the node's addresses until the store is on disk, so do
+    // not replace it while the store cannot be written.
     if let Some(why) = store.recover() {
         bail!("cannot save the addresses of this node: {why}");
     }
@@ -192,11 +214,12 @@ fn lock_out_weave_net(store: &Store, data_dir: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("cannot write to {}", data_dir.display()))
 }
 
-/// Checks options against the saved state before anything else is changed. A store that cannot be
-/// read is left to the daemon.
+/// Checks the options against the saved state before anything is changed. An unreadable store is
+/// not an error here, because the daemon deals with it when it starts.
 ///
 /// # Errors
-/// Fails if the options would cost this host its addresses, or if the data have another format.
+/// Fails if the options would make this host lose its addresses, or if the store was written in an
+/// incompatible format.
 pub fn check_options(options: &LaunchOptions) -> anyhow::Result<()> {
     let file = options.paths.data_dir.join(store::FILE_NAME);
     if !file.exists() {
@@ -211,8 +234,8 @@ pub fn check_options(options: &LaunchOptions) -> anyhow::Result<()> {
     }
 }
 
-/// Fails if the range or the name is not that of the saved ring, which the allocator would have to
-/// drop.
+/// Fails if the configured address range or peer name differs from the one in the saved IPAM ring.
+/// The allocator would otherwise have to discard the ring, and with it this host's addresses.
 fn refuse_contradiction(options: &LaunchOptions, stored: &StoredState) -> anyhow::Result<()> {
     let Some(saved) = stored
         .ipam
@@ -293,7 +316,8 @@ async fn import_legacy(
     if options.kubernetes.is_none()
         && let Some(bridge) = nl.find_link(&options.config.weave_bridge).await?
     {
-        // Any other new address of the bridge counts as exposed with masquerading.
+        // Record only the addresses that Weave Net exposed in a non-default way. Any other unknown
+        // address on the bridge is later treated as exposed with masquerading.
         for address in expose::addresses(nl, &bridge).await? {
             let is_new =
                 address.is_ipv4() && stored.exposed.iter().all(|known| known.cidr != address);
@@ -333,8 +357,9 @@ pub(super) async fn take_over_legacy_rules(options: &LaunchOptions) -> Result<()
     installation.remove_rules(nl.ns()).await
 }
 
-/// Removes the bridge's addresses whose purpose was lost with both the data and the firewall rules.
-/// They would otherwise count as exposed, like those that Weave Net leaves, and open the host.
+/// Removes bridge addresses that no firewall rule mentions. After the data directory has been lost,
+/// the rules are the only record of what an address was for. An unknown address would be treated as
+/// exposed, which would make the host reachable from containers.
 async fn remove_unexplained_addresses(nl: &Netlink, bridge: &Link) -> anyhow::Result<()> {
     let rules = weave_firewall::gateway::rules(nl.ns())
         .await
@@ -386,7 +411,7 @@ pub(super) struct InitialPeers {
 }
 
 impl InitialPeers {
-    /// Chooses between the peers of the command line and the saved ones. Updates
+    /// Chooses between the peers on the command line and the saved peers. Also updates
     /// [`LaunchOptions::managed`].
     ///
     /// # Errors
@@ -398,7 +423,8 @@ impl InitialPeers {
     ) -> anyhow::Result<Self> {
         let stored = &saved.stored;
         let was_stopped = options.paths.run_dir.join(STOP_FILE).exists();
-        // Such a host needs to know which peers may have the ring.
+        // A host that has lost its copy of the IPAM ring must remember its peers, because they may still
+        // have one.
         let has_lost_ring =
             saved.identity.had_ring && stored.ipam.iter().all(|ipam| ipam.ring.entries.is_empty());
         let flag = |name| stored.flags.get(name).map(String::as_str);
@@ -414,36 +440,18 @@ impl InitialPeers {
         let launch = options.launch.clone().unwrap_or_default();
         // The first start by `weave launch` itself is not a restart.
         options.managed &= launch.is_empty() || flag(LAUNCH) == Some(&launch);
-        // A member must come back although Docker is down, or another program has taken the address
-        // of the proxy.
+        // A host that resumes its membership must start even if Docker is down or another program has
+        // taken the proxy's address, so treat it like a start by a service manager.
         options.managed |= options.resume;
 
         let crashed = flag(STOPPED) == Some("no");
-        let restarts = match flag(RESTARTS).and_then(|count| count.parse::<u32>().ok()) {
-            before if crashed => before.unwrap_or(0).saturating_add(1),
-            _ => 0,
-        };
+        let restarts = count_restarts(flag(RESTARTS), crashed);
 
         let may_be_restart = (options.managed || crashed) && !was_stopped;
         let is_restart =
             may_be_restart && stored.direct_peers.is_some() && flag(LAUNCHED_WITH) == Some(&given);
         let resume = options.resume || is_restart;
-        let peers = if resume {
-            let mut peers = stored.direct_peers.clone().unwrap_or_default();
-            for configured in &options.config.peers {
-                if !peers.contains(configured) {
-                    peers.push(configured.clone());
-                }
-            }
-            tracing::info!("Restart/resume detected - using persisted peer list: {peers:?}");
-            peers
-        } else {
-            tracing::info!(
-                "Launch detected - using supplied peer list: {:?}",
-                options.peers
-            );
-            options.peers.clone()
-        };
+        let peers = peers_to_dial(options, stored, resume);
 
         let ParsedPeers {
             known,
@@ -453,7 +461,7 @@ impl InitialPeers {
         if !resume && !errors.is_empty() {
             bail!(errors.join("\n"));
         }
-        // Saved peers may be invalid if Weave Net has saved them.
+        // Weave Net may have saved invalid peers. They must not prevent a restart, so only warn.
         for error in &errors {
             tracing::warn!(%error, "ignoring a saved peer");
         }
@@ -471,7 +479,8 @@ impl InitialPeers {
                 replace: true,
             },
             restarts,
-            // A host with a key cannot join another cluster, and its user has never named a peer.
+            // A host with a host key keeps its peers: it cannot join another cluster, and its user has
+            // never listed any peers on the command line.
             forgets_peers: was_stopped && !resume && !has_lost_ring && !has_key,
             flags: flags
                 .into_iter()
@@ -496,4 +505,36 @@ impl InitialPeers {
         }
         Ok(())
     }
+}
+
+/// Returns the number of consecutive starts after a crash, given the saved count.
+fn count_restarts(saved: Option<&str>, crashed: bool) -> u32 {
+    if !crashed {
+        return 0;
+    }
+
+    let before = saved.and_then(|count| count.parse::<u32>().ok());
+    before.unwrap_or(0).saturating_add(1)
+}
+
+/// Returns the saved and the configured peers when resuming, and otherwise the peers on the command
+/// line.
+fn peers_to_dial(options: &LaunchOptions, stored: &StoredState, resume: bool) -> Vec<String> {
+    if !resume {
+        tracing::info!(
+            "Launch detected - using supplied peer list: {:?}",
+            options.peers
+        );
+        return options.peers.clone();
+    }
+
+    let mut peers = stored.direct_peers.clone().unwrap_or_default();
+    for configured in &options.config.peers {
+        if !peers.contains(configured) {
+            peers.push(configured.clone());
+        }
+    }
+
+    tracing::info!("Restart/resume detected - using persisted peer list: {peers:?}");
+    peers
 }

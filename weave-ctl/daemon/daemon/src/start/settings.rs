@@ -1,4 +1,4 @@
-//! Settings of each part, from the launch options.
+//! Builds the configuration of each part of the daemon from the launch options.
 
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ use weave_types::name::PeerName;
 use super::saved_state::InitialPeers;
 use crate::options::LaunchOptions;
 
+/// Returns the settings of the reconciler, which manages this host's kernel state.
 pub(super) fn host(
     options: &LaunchOptions,
     name: PeerName,
@@ -47,7 +48,7 @@ pub(super) fn node(
     (passwords, host_key): (Option<Passwords>, HostKey),
     paths: &weave_paths::Config,
 ) -> weave_node::Config {
-    // Host names go only into tokens.
+    // The node advertises only IP addresses. Host names in the option are used only in join tokens.
     let advertised = ParsedPeers::new(&options.config.advertise_address, options.config.port).known;
 
     weave_node::Config {

@@ -1,4 +1,5 @@
-//! Contents of the map of the addresses that each host may use (`weave-ebpf/src/allowed.rs`).
+//! Computes the BPF map that lists the source addresses which each host may use
+//! (`weave-ebpf/src/allowed.rs`).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,19 +13,20 @@ use weave_types::name::PeerName;
 
 use crate::forwarding::ForwardingTables;
 
-/// Entry of each prefix, which is a key and a length in bits.
+/// Contents of the map. Each prefix is given as a key and a length in bits.
 pub(super) type Prefixes = BTreeMap<(AllowedKey, u32), AllowedEntry>;
 
-/// Input from which the entries follow.
+/// The data from which the map's entries are computed.
 #[derive(Default)]
 pub(super) struct AllowedMapInput {
-    /// `None` without host keys, and while the map has to stay as an earlier daemon has left it.
+    /// `None` in a cluster without host keys. Also `None` after a restart until the addresses are known,
+    /// so that the previous daemon's entries stay in the map.
     addresses: Option<Arc<AllowedAddresses>>,
     own_name: Option<PeerName>,
-    /// Last known short ID of each host. It outlasts the host's place in the topology, as its next
-    /// hop does.
+    /// Last known short ID of each host. A host that leaves the topology keeps its ID here, because the
+    /// kernel keeps its next hop too.
     short_ids: BTreeMap<PeerName, u16>,
-    /// Whether the map has the entries.
+    /// Whether the BPF map is up to date with these fields.
     pub(super) is_written: bool,
 }
 
@@ -75,8 +77,8 @@ impl AllowedMapInput {
         self.own_name = tables.own_name;
     }
 
-    /// Returns the entries; `None` if there is nothing to check against. Hosts without a short ID
-    /// have none.
+    /// Returns the entries of the map, or `None` if the allowed addresses are not known. Hosts without a
+    /// short ID get no entries.
     pub(super) fn prefixes(&self) -> Option<Prefixes> {
         let addresses = self.addresses.as_deref()?;
         let mut prefixes = Prefixes::new();
@@ -105,7 +107,8 @@ impl AllowedMapInput {
         }
 
         for address in addresses.broadcasts.iter().copied().map(IpAddr::V4) {
-            // In a wider subnet, a container may have the same address.
+            // One subnet's broadcast address can be a container's address in a wider subnet, so keep the
+            // owner in the entry.
             let owner = addresses.owner(address);
             let mut entry = owner
                 .and_then(|owner| self.host_entry(owner, AllowedEntry::OWNER))

@@ -62,14 +62,14 @@ pub enum Hook {
     /// Secondary port of a container, for counting: frames into the container. Always a clsact
     /// filter.
     CountIn,
-    /// The same for frames out of the container.
+    /// Secondary port of a container, for counting: frames out of the container.
     CountOut,
-    /// Docker's bridge for a named network: frames to the host's stack. Always a clsact filter,
-    /// like the next two.
+    /// Docker's bridge for a named network: frames to the host's stack. This hook, `FromGateway` and
+    /// `ToGateway` always use clsact filters.
     Gate,
-    /// The same bridge: frames from the host's stack.
+    /// Docker's bridge for a named network: frames from the host's stack.
     FromGateway,
-    /// Link to that bridge: frames from the weave bridge.
+    /// Link between the weave bridge and Docker's bridge: frames from the weave bridge.
     ToGateway,
     /// Underlay interface.
     Underlay,
@@ -91,7 +91,7 @@ pub enum Hook {
     PodOut,
     /// Bridge of a Kubernetes node, for network policy: frames to the host's stack.
     ToHost,
-    /// Other interface of such a node, for network policy: frames that leave.
+    /// Any other interface of a Kubernetes node, for network policy: frames that leave.
     Exit,
 }
 
@@ -152,8 +152,8 @@ impl Hook {
         }
     }
 
-    /// Returns the priority of the clsact filter. The filters of network policy run after that of
-    /// the fast path, which checks the policy itself for the frames that it redirects.
+    /// Returns the priority of the clsact filter. The network policy filters run after the fast path's
+    /// filter. They never see the frames that it redirects, so it applies policy to those itself.
     #[must_use]
     pub fn priority(self) -> u16 {
         PRIORITY
@@ -238,9 +238,9 @@ pub(crate) fn attach(
     Ok(AttachMode::Clsact)
 }
 
-/// Attaches a program to a new interface with a clsact filter, which [`attach`] and
-/// [`remove_filter_of`] replace by a TCX link later. The kernel takes about 20 ms to create a link,
-/// during which it changes no other interface.
+/// Attaches a program to a new interface with a clsact filter. This is quicker than a TCX link, which
+/// takes the kernel about 20 ms and blocks changes to all other interfaces. [`attach`] and
+/// [`remove_filter_of`] can replace the filter with a link later.
 pub(crate) fn attach_filter(
     program: &mut SchedClassifier,
     hook: Hook,
@@ -275,7 +275,7 @@ fn attach_tcx(
                     drop(program.take_link(id)?);
                     return Ok(());
                 }
-                // The interface was removed, and a new one has its index: the link no longer works.
+                // The link belongs to a deleted interface whose index has been reused, so create a new one.
                 Err(error) => {
                     tracing::debug!(%error, pin = %pin.display(), "replacing an unusable BPF link");
                     fs::remove_file(pin)?;

@@ -1,7 +1,7 @@
 //! Fast path of this host: attached BPF programs and their maps.
 //!
 //! `Datapath` owns the loaded BPF object. It tracks which programs are attached to which
-//! interfaces, and holds the configuration that they read. The submodules add its methods for
+//! interfaces, and stores the configuration that they read. The submodules add its methods for
 //! container ports, underlay interfaces, gateways and multicast.
 
 mod backend;
@@ -62,7 +62,8 @@ pub struct AttachedUnderlay {
     pub mtu: u32,
     /// State of XDP on the interface.
     pub xdp: xdp::XdpStatus,
-    /// Whether [`Hook::Guard`] is attached; `None` while an earlier daemon may have left it.
+    /// Whether [`Hook::Guard`] is attached. `None` means unknown, as an earlier daemon may have attached
+    /// it.
     guarded: Option<bool>,
 }
 
@@ -84,7 +85,7 @@ pub struct Datapath {
     netkits: BTreeSet<u32>,
     /// Ports that also have [`Hook::ToPort`].
     filtered: BTreeSet<u32>,
-    /// Whether this daemon has written all multicast groups.
+    /// Whether the map of multicast listeners is complete. Multicast is only filtered while it is.
     has_listeners: bool,
     /// Whether ports were added since the last call of [`Datapath::link_next_port`].
     has_new_ports: bool,
@@ -96,8 +97,8 @@ pub struct Datapath {
     repairs: RepairStatistics,
     /// Whether the programs forward frames; see [`Datapath::without_forwarding`].
     forwards: bool,
-    /// Whether flows begin on the bridge, and every port needs [`Hook::ToPort`] to see which of
-    /// them may leave it.
+    /// Whether the host applies NAT to connections between containers. If so, new flows must pass the
+    /// bridge, and every port needs [`Hook::ToPort`] to detect which of them can bypass it later.
     host_nat: HostNat,
 }
 
@@ -116,7 +117,7 @@ impl Datapath {
         let loaded = loader::load(bpf_dir, host_nat, max_containers)?;
         let maps = FastPathMaps::open(bpf_dir)?;
 
-        // The TAP of an earlier daemon was removed with that daemon.
+        // The previous daemon's TAP device disappeared when that daemon exited, so forget its index.
         let config = Config {
             sleeve_ifindex: 0,
             listeners_until_ns: 0,
@@ -222,11 +223,11 @@ impl Datapath {
         Ok(self.maps.set_memberships(ifindex, wanted)?)
     }
 
-    /// Sets the addresses that each host may use; `None` without host keys. Until the first call,
-    /// those of an earlier daemon hold.
+    /// Sets the source addresses that each host may use; `None` in a cluster without host keys. Until
+    /// the first call, the addresses written by the previous daemon apply.
     ///
     /// # Errors
-    /// If one of the BPF maps involved cannot be updated. Frames are checked all the same.
+    /// If one of the BPF maps involved cannot be updated. The address check is enabled even then.
     pub fn set_allowed(
         &mut self,
         addresses: Option<Arc<AllowedAddresses>>,
@@ -255,7 +256,8 @@ impl Datapath {
         &self.maps
     }
 
-    /// Sets the time since boot from which the programs stop this host's frames; `None` for never.
+    /// Sets when this host's membership lease ends, as a time since boot. From then on the BPF programs
+    /// drop this host's frames. `None` means that the lease never ends.
     ///
     /// # Errors
     /// If the kernel refuses to write the map.
@@ -286,8 +288,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Returns all expected attachments: hook, name and index of the interface. New ports are
-    /// missing until they have a link.
+    /// Returns the attachments that should exist, each as a hook, an interface name and an interface
+    /// index. `Hook::Port` is left out for new ports that still wait for their TCX link.
     #[must_use]
     pub fn hooks(&self) -> Vec<(Hook, String, u32)> {
         let mut hooks = Vec::new();
@@ -541,8 +543,8 @@ fn halves(first: u128, last: u128) -> Vec<[Span<u64>; 2]> {
     between.into_iter().chain(ends).collect()
 }
 
-/// Adds an entry to a list with `count` entries. A container's own addresses always fit; a further
-/// range that does not stays forbidden.
+/// Appends an entry to a fixed-size list that has `count` entries, unless the list is full. A
+/// container's own addresses always fit. An extra range that does not fit is simply not permitted.
 fn add<T>(list: &mut [T], count: &mut u8, addr: T) {
     if let Some(slot) = list.get_mut(usize::from(*count)) {
         *slot = addr;

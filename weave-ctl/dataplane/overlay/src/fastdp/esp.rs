@@ -13,8 +13,8 @@ const _: () = assert!(LANES == weave_common::esp::LANES as usize);
 /// Time for which closed tunnels remain, for packets that are still on their way.
 pub const GRACE: Duration = Duration::from_secs(10);
 
-/// Derives the key by HKDF-SHA256: 32 bytes for AES, then 4 bytes of salt. `receiver` is the peer
-/// that decrypts. `None` would mean that the library refuses this length.
+/// Derives an ESP key with HKDF-SHA256: 32 bytes for AES, then 4 bytes of salt. `receiver` is the
+/// peer that decrypts. Returns `None` only if `ring` rejects the output length.
 #[must_use]
 pub fn derive_key(
     parameters: &KeyParameters,
@@ -40,15 +40,15 @@ pub fn derive_key(
     Some(key)
 }
 
-/// Returns nonce and SPI of each lane in which a weave peer receives. `None` as with
-/// [`derive_key`].
+/// Returns the nonce and SPI of each lane in which `receiver` receives. A lane is one of the parallel
+/// security associations of a tunnel. Returns `None` if [`derive_key`] does.
 #[must_use]
 pub fn lane_parameters(
     secret: &SessionKey,
     encapsulation: Encapsulation,
     receiver: PeerName,
 ) -> Option<Vec<KeyParameters>> {
-    /// Number in place of a lane, for the bytes from which the SPIs are taken.
+    /// Reserved lane number, used to derive the bytes from which the SPIs are taken.
     const SPIS: u8 = 0xff;
 
     let (protocol, set_bits) = match encapsulation {
@@ -74,8 +74,8 @@ fn key_parameters(protocol: u8, lane: u8, spi: u32) -> KeyParameters {
     KeyParameters { nonce, spi }
 }
 
-/// Number of packets after which a key is replaced: a quarter of the range of the 32 bits that ESP
-/// transmits of a sequence number.
+/// Number of packets after which a key is replaced. This is a quarter of the range of the 32-bit
+/// sequence number in the ESP header.
 pub const MAX_PACKETS_PER_KEY: u64 = 1 << 30;
 
 #[cfg(test)]
@@ -85,12 +85,13 @@ mod tests {
 
     use super::*;
 
-    /// wire.md B.3.
+    /// Checks the test vector in wire.md B.3.
     #[test]
     fn the_key_is_that_of_the_specification() {
         let session = unhex("571792dbfe9aa4f179b16d315ffec7ad5f7229afd4ddb2d80ccb5e5bd2e1b114");
         let session = SessionKey::new(session.try_into().unwrap());
         let nonce = std::array::from_fn(|index| index as u8);
+
         let key = derive_key(
             &KeyParameters {
                 nonce,
@@ -99,6 +100,7 @@ mod tests {
             &session,
             "02:00:00:00:00:0a".parse().unwrap(),
         );
+
         assert_eq!(
             key.unwrap()[..],
             unhex("03c58f1cbdb82406fc8e4da88a35b0155b3288b8e35a83b695b66728a8eeb79a91bebbc8")
@@ -110,6 +112,7 @@ mod tests {
         let secret = SessionKey::new([7; 32]);
         let mut keys = std::collections::BTreeSet::new();
         let mut spis = std::collections::BTreeSet::new();
+
         for (encapsulation, lowest) in [
             (Encapsulation::Native, MIN_SPI),
             (Encapsulation::Udp, NAT_T_SPI_BITS),
@@ -122,6 +125,7 @@ mod tests {
                 }
             }
         }
+
         assert_eq!([keys.len(), spis.len()], [4 * LANES; 2]);
     }
 
@@ -131,15 +135,15 @@ mod tests {
         let mut sample = weave_testkit::sample::Sample::open(&name);
         let secret = SessionKey::new([7; 32]);
         let receiver = PeerName::from_u64(1).unwrap();
+
         for (name, encapsulation) in [
             ("native", Encapsulation::Native),
             ("NAT-T", Encapsulation::Udp),
         ] {
             let lanes = lane_parameters(&secret, encapsulation, receiver).unwrap();
-            sample.check_json(
-                &format!("{name} SPIs"),
-                &Vec::from_iter(lanes.iter().map(|lane| lane.spi)),
-            );
+            let spis: Vec<_> = lanes.iter().map(|lane| lane.spi).collect();
+            sample.check_json(&format!("{name} SPIs"), &spis);
+
             for (number, lane) in lanes.iter().enumerate() {
                 sample.check_bytes(
                     &format!("{name} key {number}"),

@@ -33,10 +33,10 @@ use super::table::BpfHashMap;
 use crate::aggregates;
 use crate::policy::{self, pins};
 
-/// Whether the host translates connections between containers.
+/// Whether the host applies NAT to connections between containers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HostNat {
-    /// It does, as with kube-proxy.
+    /// The host applies NAT, for example for kube-proxy's services.
     On,
     /// Containers connect to each other directly.
     Off,
@@ -75,7 +75,7 @@ pub enum LoadError {
         /// Cause, with the verifier's log.
         source: Box<ProgramError>,
     },
-    /// The object lacks a program or map: it belongs to another version.
+    /// A program or map is missing from the object, which must belong to another version.
     #[error(
         "the BPF object has no {0}: it belongs to another version of weave; run `cargo xtask build-ebpf`"
     )]
@@ -87,7 +87,7 @@ struct MapLayout {
     name: &'static str,
     key: usize,
     value: usize,
-    /// `None` if `--max-containers` decides.
+    /// Capacity of the map; `None` if it depends on `--max-containers`.
     max_entries: Option<u32>,
 }
 
@@ -249,7 +249,7 @@ pub fn links_dir(bpf_dir: &Path) -> PathBuf {
 pub struct LoadedObject {
     /// Verified programs, and maps.
     pub ebpf: Ebpf,
-    /// The maps existed already and hold the state of an earlier daemon.
+    /// Whether the maps existed already, and contain the state of an earlier daemon.
     pub adopted: bool,
 }
 
@@ -277,8 +277,8 @@ pub fn load(
     Ok(loaded)
 }
 
-/// Fills a new `MACS` from one of another size, so that no frame is flooded. This host's addresses
-/// come first.
+/// Copies the entries of the old `MACS` map into the resized one, so that frames are not flooded
+/// while addresses are learnt again. This host's addresses go first, in case not all fit.
 fn copy_macs(earlier: &BpfHashMap<MacKey, MacEntry>, bpf_dir: &Path) -> Result<(), MapsError> {
     let mut macs = BpfHashMap::open(bpf_dir, "MACS")?;
     let mut entries = earlier.entries()?;
@@ -357,8 +357,8 @@ pub(crate) fn load_policy(bpf_dir: &Path, host_nat: HostNat) -> Result<Ebpf, Loa
         loader.map_max_entries(unused, 1);
     }
 
-    // Filters of an earlier daemon keep their map, which may have another layout, until they are
-    // replaced.
+    // Always create a new `SOURCES` map, because the old one may have another layout. The previous
+    // daemon's filters keep using the old one until they are replaced.
     let sources = pin_path(bpf_dir, pins::SOURCES);
     let _ = fs::remove_file(&sources);
     loader.map_pin_path("SOURCES", sources);
@@ -497,7 +497,7 @@ fn prepare_dir(bpf_dir: &Path, dir: &Path) -> Result<(), LoadError> {
 /// only those that must be resized to `entries`. Returns whether the remaining maps can be reused.
 /// Programs that still run keep their own maps.
 fn remove_incompatible_pins(maps: &Path, entries: u32) -> Result<bool, LoadError> {
-    // An incomplete set cannot be trusted.
+    // Reuse the maps only if all of them match, because their contents depend on each other.
     let is_reused = MAPS.iter().all(|map| map.matches_pin(maps));
     let found: Vec<PathBuf> = MAPS
         .iter()

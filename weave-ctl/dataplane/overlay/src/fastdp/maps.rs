@@ -1,6 +1,6 @@
 //! Typed access to the BPF maps.
 //!
-//! `FastPathMaps` holds a handle for each pinned map. Changes that affect forwarding also advance
+//! `FastPathMaps` has a handle for each pinned map. Changes that affect forwarding also advance
 //! the generation number, which invalidates the flow cache of the programs. A periodic check
 //! restores the entries that another process has changed.
 
@@ -22,8 +22,8 @@ use super::loader::pin_path;
 use super::networks::Subnets;
 use super::table::{BpfHashMap, MirroredMap, MirroredTrie};
 
-/// Number of entries of `ALLOWED` that a check for repairs reads on average. Each takes two system
-/// calls.
+/// Average number of `ALLOWED` entries that one repair check may read. Reading an entry takes two
+/// system calls, so a larger map is checked less often.
 const PREFIXES_PER_CHECK: usize = 256;
 
 /// Handles of the pinned maps.
@@ -35,7 +35,7 @@ pub struct FastPathMaps {
     last_generation: u64,
     lease: Array<MapData, u64>,
     config: Array<MapData, Config>,
-    /// Configuration as last written, or `None` while only the adopted one is in use.
+    /// Configuration as this daemon last wrote it; `None` while the previous daemon's is still in use.
     written_config: Option<Config>,
     /// Number of repairs of the configuration since the last report.
     config_repaired: usize,
@@ -46,7 +46,7 @@ pub struct FastPathMaps {
     senders: MirroredMap<Ipv6, VxlanSender>,
     sources: MirroredMap<u32, PortSources>,
     refused: BpfHashMap<u32, RefusedFrame>,
-    /// Chosen MAC addresses and their substitutes, by port.
+    /// For each port, the MAC address that the user chose and the address that replaces it on the bridge.
     pub(super) substitutes: MirroredMap<u32, [[u8; 6]; 2]>,
     /// Ports with a bandwidth limit.
     pub(super) limited: MirroredMap<u32, u32>,
@@ -88,7 +88,7 @@ pub(crate) fn open<T: TryFrom<Map, Error = MapError>>(
 /// Opens the ring buffer with heartbeats. There must be only one reader.
 ///
 /// # Errors
-/// If a pin is missing or inaccessible, or holds a map of another type.
+/// If a pin is missing or inaccessible, or refers to a map of another type.
 pub fn open_events(bpf_dir: &Path) -> Result<RingBuf<MapData>, MapsError> {
     open(bpf_dir, "EVENTS")
 }
@@ -121,7 +121,7 @@ impl FastPathMaps {
     /// Opens the pinned maps.
     ///
     /// # Errors
-    /// If a pin is missing or inaccessible, or holds a map of another type.
+    /// If a pin is missing or inaccessible, or refers to a map of another type.
     pub fn open(bpf_dir: &Path) -> Result<Self, MapsError> {
         let mut subnets = MirroredTrie::open(bpf_dir, "SUBNETS")?;
         subnets.reread()?;
@@ -156,8 +156,8 @@ impl FastPathMaps {
         })
     }
 
-    /// Changes maps, and then invalidates the flow cache of the BPF programs, also if only a part
-    /// of the change was made.
+    /// Runs `change`, and then invalidates the flow cache of the BPF programs. The cache is invalidated
+    /// even if `change` fails, because it may have been partly applied.
     fn change<T>(
         &mut self,
         change: impl FnOnce(&mut Self) -> Result<T, MapsError>,
@@ -171,8 +171,8 @@ impl FastPathMaps {
         result
     }
 
-    /// Returns the time since boot from which the programs stop this host's frames; `None` for
-    /// never.
+    /// Returns when this host's membership lease ends, as a time since boot. From then on the BPF
+    /// programs drop this host's frames. `None` means that the lease never ends.
     ///
     /// # Errors
     /// If the kernel refuses to read the map.
@@ -269,8 +269,8 @@ impl FastPathMaps {
         self.floods.replace(wanted).map(drop)
     }
 
-    /// Replaces the multicast groups. The markers of filters that end are removed first, so that no
-    /// filter is in force with only some of its groups.
+    /// Replaces the multicast groups. A `COMPLETE` entry enables filtering for a port or neighbour. Stale
+    /// ones are removed first, so that no filter is active with only some of its groups.
     pub(crate) fn sync_listeners(
         &mut self,
         wanted: &BTreeMap<GroupListenerKey, u32>,
@@ -336,8 +336,8 @@ impl FastPathMaps {
         self.change(|maps| maps.subnets.replace(wanted, |_| true))
     }
 
-    /// Returns the interface indices of the ports that are not just on the default network, some of
-    /// them repeatedly.
+    /// Returns the interface indices of the ports that are on any named network, or not on the default
+    /// one. A port may appear more than once.
     pub fn member_ports(&self) -> impl Iterator<Item = &u32> {
         self.members.written().keys().map(|member| &member.port)
     }
@@ -381,8 +381,8 @@ impl FastPathMaps {
         self.allowed.written()
     }
 
-    /// Replaces the addresses that each host may use. Writes come before deletions, so that an
-    /// address is never missing while its prefix is divided.
+    /// Replaces the addresses that each host may use. New entries are written before old ones are
+    /// deleted, so that an address stays allowed while its prefix is split into smaller ones.
     pub(super) fn sync_allowed(&mut self, wanted: Prefixes) -> Result<(), MapsError> {
         self.change(|maps| {
             // If the map is full, the deletions make room, and `replace` writes the rest.
@@ -393,7 +393,7 @@ impl FastPathMaps {
         })
     }
 
-    /// Returns the latest address that each host has used without being allowed to, by short ID.
+    /// Returns, for each host's short ID, the last source address that the host used without permission.
     ///
     /// # Errors
     /// If the kernel refuses to read the map.

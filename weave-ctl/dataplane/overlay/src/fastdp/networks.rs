@@ -17,7 +17,7 @@ use super::maps::FastPathMaps;
 /// Length of the prefix that all IPv4-mapped addresses have, in bits.
 const MAPPED_BITS: u32 = 96;
 
-/// Network of each prefix, which is an address and a length in bits.
+/// The network that each prefix belongs to. A prefix is given as an address and a length in bits.
 pub type Subnets = BTreeMap<(Ipv6, u32), NetworkId>;
 
 /// Returns the ID by which the BPF programs know a network.
@@ -77,7 +77,8 @@ pub fn subnets(networks: &Networks, range: Option<Cidr>) -> Subnets {
 }
 
 /// Returns the networks for which a port with these addresses needs a
-/// [`weave_common::networks::NetworkMemberKey`].
+/// [`weave_common::networks::NetworkMemberKey`]. The entry for `DEFAULT` is inverted: it means that
+/// the port is not on the default network.
 #[must_use]
 pub fn memberships(networks: &Networks, addresses: &[IpAddr]) -> BTreeSet<NetworkId> {
     let mut listed: BTreeSet<_> = addresses
@@ -109,8 +110,8 @@ fn gateway_of(subnets: &Subnets, network: NetworkId) -> Option<Address> {
         })
 }
 
-/// Reads the named networks back from the result of [`subnets`]. Each is named after its first
-/// address.
+/// Reconstructs the named networks from the result of [`subnets`]. The map stores no names, so each
+/// network is named after its first address.
 pub fn entries(subnets: &Subnets) -> impl Iterator<Item = NetworkEntry> {
     let named = subnets
         .iter()
@@ -150,8 +151,8 @@ pub fn are_pinned(bpf_dir: &Path) -> bool {
     FastPathMaps::open(bpf_dir).is_ok_and(|maps| maps.has_networks())
 }
 
-/// Ends the forwarding by an earlier daemon's programs. Those at `ports` (interface indices) go on
-/// keeping networks apart.
+/// Stops the previous daemon's programs from forwarding. The programs on `ports` (interface indices)
+/// stay attached, so that networks remain isolated from each other.
 ///
 /// # Errors
 /// If a map cannot be written, or a link cannot be removed.

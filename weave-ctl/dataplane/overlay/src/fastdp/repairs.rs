@@ -9,11 +9,11 @@ use weave_types::{Now, next_multiple};
 /// Minimum interval between two log lines about one map.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Interval at which the maps are read back. That takes most of an idle daemon's time in the
-/// kernel.
+/// Interval at which the maps are read back and checked. Reading them accounts for most of an idle
+/// daemon's system time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Time after a repair in which the maps are read back at each opportunity, as the other process
-/// may go on.
+/// Time after a repair during which the maps are checked at every opportunity, because the process
+/// that changed them may do so again.
 const ALERT_TIME: Duration = Duration::from_secs(600);
 
 /// Repairs by map, including maps that never needed one.

@@ -14,7 +14,8 @@ use weave_os::sockopt;
 
 /// Length of the VXLAN header, in bytes.
 const VXLAN_LEN: usize = 8;
-/// Size of the packet socket's buffer, in bytes: the heartbeats to all neighbours are due at once.
+/// Size of the packet socket's send buffer, in bytes. It is large because the heartbeats to all
+/// neighbours are sent at once.
 const SEND_BUFFER: usize = 4 << 20;
 /// Maximum number of sockets. A limit is needed, because peers decide which address of this host
 /// they connect to.
@@ -25,8 +26,8 @@ const MAX_SOCKETS: usize = 64;
 pub struct HeartbeatSender {
     /// Packet socket, which hands frames to the BPF programs.
     frames: Option<Socket>,
-    /// UDP sockets by local address, for Open vSwitch, whose packets take the host's stack as
-    /// theirs do.
+    /// UDP sockets by local address. These are used with Open vSwitch, which also sends its packets
+    /// through the host's IP stack.
     sockets: BTreeMap<IpAddr, UdpSocket>,
 }
 
@@ -35,7 +36,7 @@ impl HeartbeatSender {
     ///
     /// # Errors
     ///
-    /// Returns the errors of the kernel, which does not tell whether the packet has left.
+    /// If the kernel rejects the frame. Success does not mean that the packet has left the host.
     pub fn send_by_programs(&mut self, hop: &NextHop, packet: &mut [u8]) -> io::Result<()> {
         let frame = packet.get_mut(VXLAN_LEN..).unwrap_or_default();
         frame

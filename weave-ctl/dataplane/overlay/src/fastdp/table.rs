@@ -48,7 +48,7 @@ impl<K: Pod, V: Pod> BpfHashMap<K, V> {
     /// Opens a pinned map.
     ///
     /// # Errors
-    /// If a pin is missing or inaccessible, or holds a map of another type.
+    /// If a pin is missing or inaccessible, or refers to a map of another type.
     pub fn open(bpf_dir: &Path, name: &'static str) -> Result<Self, MapsError> {
         let data = MapData::from_pin(pin_path(bpf_dir, name)).map_err(failed(name))?;
         let descriptor = data.fd().as_fd().try_clone_to_owned();
@@ -278,7 +278,7 @@ impl<K: Pod + Ord, V: Pod + PartialEq> MirroredTrie<K, V> {
         &self.written
     }
 
-    /// Repairs what another process has changed. Returns whether there was anything.
+    /// Reverts the changes that another process has made. Returns whether there were any.
     pub(crate) fn repair(&mut self) -> Result<bool, MapsError> {
         let wanted = self.written.clone();
         let was_changed = self.reread()?;
@@ -319,7 +319,7 @@ impl<K: Pod + Ord, V: Pod + PartialEq> MirroredTrie<K, V> {
             .try_for_each(|(key, value)| self.set(key, Some(value)))
     }
 
-    /// Writes or removes one entry, unless it is as wanted.
+    /// Writes or removes one entry. Does nothing if the entry already has this value.
     pub(crate) fn set(&mut self, (key, bits): (K, u32), value: Option<V>) -> Result<(), MapsError> {
         if self.written.get(&(key, bits)) == value.as_ref() {
             return Ok(());

@@ -1,5 +1,9 @@
 //! XDP program on underlay interfaces. Attached only where native XDP does not slow down TCP, and
 //! never in place of another program.
+//!
+//! The program drops VXLAN packets from unknown senders early, and on suitable drivers also relays
+//! packets between other peers. `attach` chooses the mode from the `XdpPolicy` and the driver, and
+//! describes the result in an `XdpStatus`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -25,7 +29,7 @@ struct XdpSetup {
 pub struct XdpStatus {
     /// One of [`MODES`], if the program is attached.
     mode: Option<&'static str>,
-    /// Reason why XDP is off, or tasks of the program.
+    /// Text for the status: why XDP is off, or else what the program does.
     pub reason: String,
     /// The program relays packets between other peers.
     pub(crate) relays: bool,
@@ -70,8 +74,8 @@ const NATIVE_DRIVERS: [&str; 11] = [
     "nfp",
 ];
 
-/// Returns the XDP mode for a driver, and whether the program may relay. `None`: the interface has
-/// no known driver.
+/// Returns the XDP mode for a driver, and whether the program may relay. `driver` is `None` if the
+/// interface's driver is unknown.
 ///
 /// # Errors
 ///

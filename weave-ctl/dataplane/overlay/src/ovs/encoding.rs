@@ -1,5 +1,8 @@
 //! Keys, masks and actions of Open vSwitch flows as netlink attributes (linux/openvswitch.h). No
 //! I/O.
+//!
+//! `read_key` parses the key that the kernel reports for a frame. In the other direction,
+//! `MatchPart::encode` and `actions` turn a flow into the attributes that install it.
 
 use std::net::IpAddr;
 
@@ -49,7 +52,7 @@ const LENGTH: u16 = 1;
 const IF_LONGER: u16 = 2;
 const OTHERWISE: u16 = 3;
 
-/// 802.1Q tag with the VLAN ID 0, and with the bit by which Open vSwitch marks tags as present.
+/// 802.1Q tag with VLAN ID 0, and with the bit set that Open vSwitch uses to mark a tag as present.
 const VLAN_TAG: u32 = 0x8100_1000;
 
 /// Identifier of a flow in the kernel.
@@ -111,7 +114,7 @@ pub(super) enum MatchPart {
 }
 
 impl MatchPart {
-    /// Returns this part of a field that has to match exactly.
+    /// Encodes a field that must match exactly: the value itself, or a mask of all ones.
     fn exact<const N: usize>(self, value: [u8; N]) -> [u8; N] {
         if self == Self::Mask { [0xff; N] } else { value }
     }
@@ -130,7 +133,7 @@ impl MatchPart {
         tunnel.with(TUNNEL_TTL, self.exact([ttl]))
     }
 
-    /// Returns this part of a key.
+    /// Encodes either the values or the mask of a key, depending on `self`.
     pub(super) fn encode(self, key: &OvsFlowKey) -> Attributes {
         let mut fields = match self {
             Self::Values => Attributes::default(),
@@ -170,8 +173,8 @@ impl MatchPart {
     }
 }
 
-/// Returns the identifier of a key's flow. It is a hash of the match, so a later daemon recognises
-/// the flow unless it would match other fields.
+/// Returns the identifier of a key's flow. It is a hash of the values and the mask, so a later daemon
+/// computes the same identifier as long as it matches on the same fields.
 pub(super) fn flow_id(key: &OvsFlowKey) -> FlowId {
     let both = MatchPart::Values
         .encode(key)
@@ -191,7 +194,8 @@ pub(super) fn actions(key: &OvsFlowKey, decision: &FlowDecision, heartbeats: u32
     let mut actions = match key.ingress {
         _ if decision.is_drop() => Attributes::default(),
         IngressPort::Sleeve if key.tags[0].is_some() => Attributes::of(POP_VLAN, []),
-        // The mark must not influence routes and firewall rules for the inner packet.
+        // Clear the "decrypted" mark, so that it does not affect routing and firewall rules for the
+        // inner packet.
         IngressPort::Vxlan(outer) if outer.decrypted => {
             let cleared = [0, DECRYPTED_MARK].map(u32::to_ne_bytes);
             Attributes::of(SET_MASKED, Attributes::of(KEY_MARK, cleared.as_flattened()))
@@ -210,7 +214,7 @@ pub(super) fn actions(key: &OvsFlowKey, decision: &FlowDecision, heartbeats: u32
     }
 
     actions = decision.tunnels.iter().fold(actions, to_tunnel);
-    // Sleeve comes last, because its tags stay on the frame.
+    // Output to sleeve comes last, because the VLAN tags that it pushes stay on the frame.
     decision.to_sleeve.into_iter().fold(actions, to_sleeve)
 }
 

@@ -43,8 +43,8 @@ pub(super) struct FlowStatistics {
     pub verdicts: BTreeMap<&'static str, u64>,
     /// Traffic by short ID of the neighbour.
     pub traffic: BTreeMap<u32, NeighbourTraffic>,
-    /// The sampler's view of `tallies`, which it reads without the lock that is held during netlink
-    /// calls.
+    /// Shares `tallies` with the traffic sampler, so that it can read them without taking the lock that
+    /// is held during netlink calls.
     pub meter: Arc<Tallies>,
     tallies: BTreeMap<ShortId, Arc<Tally>>,
 }
@@ -54,7 +54,7 @@ impl FlowStatistics {
         *self.verdicts.entry(verdict).or_default() += packets;
     }
 
-    /// Returns whether the sampler follows the traffic with any neighbour.
+    /// Returns whether the traffic sampler is currently measuring any neighbour.
     pub(super) fn is_sampled(&self) -> bool {
         self.tallies.values().any(|tally| tally.is_awake())
     }
@@ -95,12 +95,12 @@ impl FlowStatistics {
     }
 }
 
-/// Flows, and the rules from which they follow.
+/// The flows that the kernel should have, and the forwarding rules from which they are derived.
 #[derive(Debug, Default)]
 pub(super) struct OvsFlowTable {
     rules: ForwardingRules,
     flows: BTreeMap<OvsFlowKey, OvsFlow>,
-    /// Flows by each of their two addresses.
+    /// Index of the flows by MAC address. Each flow appears under its source and its destination.
     by_mac: BTreeSet<(Mac, OvsFlowKey)>,
     quota: FlowQuota,
     /// Flows that have to be written to the kernel, or deleted there.
@@ -136,7 +136,8 @@ impl OvsFlowTable {
         // Decide again, because the address that was just learnt may also be the destination.
         let decision = self.rules.decide(&key);
 
-        // Unknown hosts must not reach the socket for heartbeats.
+        // Install no flow for heartbeats from unknown hosts, so that they cannot reach the daemon's
+        // heartbeat socket.
         let is_from_unknown_host = decision.to_daemon && decision.from.is_none();
         if self.flows.contains_key(&key) {
             // A miss for a known flow means that another program may have deleted it, so write it
@@ -177,8 +178,8 @@ impl OvsFlowTable {
         Some(flow)
     }
 
-    /// Records the location of an address. An address that has moved is taken over at once (wire.md
-    /// 12.8).
+    /// Records which peer a MAC address is behind. If the address has moved, the new location applies at
+    /// once (wire.md 12.8).
     fn learn(&mut self, now: Now, mac: Mac, peer: Option<u32>) {
         let macs = &mut self.rules.macs;
         if macs.len() >= MAX_MACS as usize && !macs.contains_key(&mac) {
@@ -233,14 +234,15 @@ impl OvsFlowTable {
     }
 
     pub(super) fn set_short_id(&mut self, id: u32) {
-        // The keys of the flows depend on this host's ID: see `ForwardingRules::widen`.
+        // Flow keys depend on this host's ID (see `ForwardingRules::widen`), so a new ID invalidates
+        // all flows.
         if std::mem::replace(&mut self.rules.own_id, id) != id {
             self.clear();
         }
     }
 
-    /// Replaces the tables. MAC addresses follow their peer to a new short ID, and are deleted with
-    /// it.
+    /// Replaces the forwarding tables. MAC addresses follow their peer to a new short ID, and are deleted
+    /// if their peer is gone.
     pub(super) fn set_tables(&mut self, tables: &ForwardingTables) {
         if self.rules.tables == *tables {
             return;
@@ -284,7 +286,7 @@ impl OvsFlowTable {
         };
 
         let earlier = std::mem::replace(&mut flow.used, used);
-        // The counters of a restored flow begin at zero.
+        // If the counters have gone down, the flow was installed again and they restarted at zero.
         let added = [0, 1].map(|at| used[at].checked_sub(earlier[at]).unwrap_or(used[at]));
         if added[0] == 0 {
             return;

@@ -1,5 +1,8 @@
-//! Keeps the kernel's Open vSwitch flows equal to the flow table, and forwards the frames that have
-//! missed them.
+//! Keeps the kernel's Open vSwitch flows in sync with the flow table, and forwards the frames that
+//! matched no flow.
+//!
+//! `KernelFlows` combines the table with the netlink client. It writes changes as they happen, and
+//! reads all flows back periodically to collect their counters and to repair differences.
 
 use std::collections::HashMap;
 use std::io;
@@ -16,8 +19,8 @@ use super::flows::OvsFlowTable;
 use super::rules::{IngressPort, OuterHeaders, OvsFlowKey};
 use crate::sleeve::packet::ETH_LEN;
 
-/// Limit of heartbeats that are passed to the daemon's loop: of each neighbour, and of all unknown
-/// hosts together.
+/// Rate limit for heartbeats that are passed to the daemon's loop. It applies to each neighbour
+/// separately, and to all unknown hosts together.
 const HEARTBEAT_RATE: RefillRate = RefillRate {
     burst: 100,
     every: Duration::from_millis(10),
@@ -60,7 +63,8 @@ impl KernelFlows {
         self.start.elapsed()
     }
 
-    /// Writes the changes of the flow table. [`KernelFlows::read_back`] repeats those that fail.
+    /// Writes the flow table's pending changes to the kernel. [`KernelFlows::read_back`] retries any that
+    /// fail.
     pub(super) fn write(&mut self) -> io::Result<()> {
         let mut result = Ok(());
         for key in std::mem::take(&mut self.flows.changed) {
@@ -78,7 +82,7 @@ impl KernelFlows {
 
             let put = self.client.put_flow(&id, &values, &mask, &actions);
             if put.is_err() {
-                // The earlier actions must not stay in force.
+                // The update failed, so delete the flow instead of leaving its old actions in effect.
                 let _first_error_counts = self.delete(&id, &[]);
             }
             result = result.and(put);
@@ -124,8 +128,8 @@ impl KernelFlows {
         Ok(ours.len())
     }
 
-    /// Reads all flows: takes their counters, restores missing flows, and deletes foreign and
-    /// unused ones.
+    /// Reads all flows from the kernel and collects their counters. Restores missing flows, and deletes
+    /// those that are unused or were added by another program.
     pub(super) fn read_back(&mut self) -> io::Result<()> {
         self.status.lookups = self.client.check()?;
 
@@ -150,9 +154,9 @@ impl KernelFlows {
         result.and(self.write())
     }
 
-    /// Handles a frame that the kernel has passed up, with the attributes of its key. `is_miss`:
-    /// the frame has matched no flow. A valid heartbeat is returned; other frames are forwarded or
-    /// dropped according to the rules.
+    /// Handles a frame that the kernel has passed to userspace. `key` contains its netlink key
+    /// attributes, and `is_miss` says that it matched no flow. A valid heartbeat is returned; other
+    /// frames are forwarded or dropped according to the rules.
     pub(super) fn on_upcall(
         &mut self,
         key: &[u8],

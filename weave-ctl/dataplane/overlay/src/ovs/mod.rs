@@ -60,13 +60,13 @@ pub struct OpenVswitch {
     kernel: Arc<Mutex<KernelFlows>>,
     /// Netlink addresses of the sockets, in the order of [`UpcallQueue`].
     queues: [u32; 4],
-    /// State of the thread until the first tables start it.
+    /// The upcall receiver, until the first call of `apply` moves it into its own thread.
     receiver: Option<UpcallReceiver>,
     thread: Option<UpcallThread>,
     programs: Result<Datapath, String>,
     vxlans: BTreeMap<u16, u32>,
     hops_file: PathBuf,
-    /// Next hops in that file.
+    /// The next hops that were last saved in `hops_file`.
     hops: BTreeMap<u32, NextHop>,
 }
 
@@ -77,9 +77,9 @@ fn lock(kernel: &Mutex<KernelFlows>) -> MutexGuard<'_, KernelFlows> {
 }
 
 impl OpenVswitch {
-    /// Creates the controller. `programs` check packets, if this host permits BPF. `run_dir` is the
-    /// directory for runtime files, from which the next hops of an earlier daemon are read if it
-    /// `adopts` that daemon's datapath.
+    /// Creates the controller. `programs` are the BPF programs that check packets, or the reason why this
+    /// host has none. If `adopts` is set, the previous daemon's datapath is kept, and its next hops are
+    /// read from a file in `run_dir`.
     ///
     /// # Errors
     /// Fails if sockets cannot be opened.
@@ -127,7 +127,8 @@ impl OpenVswitch {
         lock(&self.kernel).status.clone()
     }
 
-    /// Returns the counts of frames, for one sampler.
+    /// Returns the frame counters from which the traffic sampler measures each neighbour. Only one
+    /// sampler may use them.
     #[must_use]
     pub fn meter(&self) -> Box<dyn TrafficMeter> {
         Box::new(Arc::clone(&lock(&self.kernel).flows.statistics.meter))
@@ -141,7 +142,8 @@ impl OpenVswitch {
             .with_context(|| format!("cannot add {name} to the Open vSwitch datapath {DATAPATH}"))
     }
 
-    /// Returns the BPF programs, which only validate sources and enforce network policy here.
+    /// Returns the BPF programs. With Open vSwitch they only validate source addresses and enforce
+    /// network policy.
     ///
     /// # Errors
     /// The reason why they could not be loaded on this host.
@@ -261,8 +263,8 @@ impl Backend for OpenVswitch {
     }
 
     fn next_hops(&self) -> Result<BTreeMap<u32, NextHop>> {
-        // A flow that could not be deleted may still use a former next hop, whose encryption the
-        // caller would remove.
+        // Callers remove the encryption of next hops that are no longer listed. A flow that could not be
+        // deleted may still use such a hop, so fail until it is gone.
         ensure!(
             !lock(&self.kernel).has_stale_flows,
             "outdated flows of Open vSwitch are not deleted yet"

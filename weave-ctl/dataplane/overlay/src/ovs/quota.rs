@@ -1,9 +1,9 @@
-//! Quotas in the Open vSwitch flow table. Unknown senders and containers can cause any number of
-//! some kinds of flows, and must not displace the other kinds. No I/O.
+//! Quotas in the Open vSwitch flow table. Containers and unknown senders can create some kinds of
+//! flows without limit, so each kind gets its own share of the table. No I/O.
 
 use super::rules::{FlowDecision, GROUPS, IngressPort, OvsFlowKey};
 
-/// Maximum number of flows. The daemon itself forwards the frames of further ones.
+/// Maximum number of flows. Frames whose flow does not fit are forwarded by the daemon itself.
 pub const MAX_FLOWS: usize = 65536;
 
 /// Kind of flows that has its own share.
@@ -20,7 +20,7 @@ enum FlowClass {
 
 impl FlowClass {
     fn classify(key: &OvsFlowKey, decision: &FlowDecision) -> Self {
-        // The first tag of a frame from sleeve names its peer.
+        // Frames from sleeve always have one VLAN tag that names their peer, so look at the second.
         let is_tagged = key.tags[usize::from(key.ingress == IngressPort::Sleeve)].is_some();
 
         if decision.is_drop() {

@@ -1,7 +1,7 @@
 //! Forwarding rules: the decision for a frame, from the tables and the known MAC addresses (wire.md
 //! 6.9, 8.11). The rules are those of the BPF programs. No I/O.
 //!
-//! A key holds the fields that a flow matches. The rules map it to a decision, which lists the
+//! A key contains the fields that a flow matches. The rules map it to a decision, which lists the
 //! outputs that get the frame (bridge, daemon, VXLAN tunnels, sleeve) and names the counter to
 //! increase.
 
@@ -19,8 +19,8 @@ use crate::sleeve::{OVS_LEAF_TAG, SPANNING_TREE};
 const TTL: u8 = 64;
 /// Bits of a short ID.
 pub(super) const SHORT_ID_MASK: u32 = 0xfff;
-/// Destination that stands for all addresses whose first byte has the two lowest bits set:
-/// broadcast and IPv6 multicast, but not the address of the spanning tree protocol.
+/// Wildcard destination that matches every address whose first byte has its two lowest bits set. That
+/// covers broadcast and IPv6 multicast, but not the address of the spanning tree protocol.
 pub(super) const GROUPS: Mac = [3, 0, 0, 0, 0, 0];
 
 /// Outer headers of a received VXLAN packet.
@@ -66,8 +66,8 @@ pub(super) struct OvsFlowKey {
     pub ingress: IngressPort,
     /// Source and destination address; `None` for any.
     pub macs: Option<[Mac; 2]>,
-    /// Type and control information of the first two VLAN tags. No flow can match frames with and
-    /// without a tag.
+    /// Type and control information of the first two VLAN tags. They are part of the key because Open
+    /// vSwitch cannot match tagged and untagged frames with one flow.
     pub tags: [Option<[u16; 2]>; 2],
 }
 
@@ -106,7 +106,7 @@ pub(super) struct FlowDecision {
     pub to_daemon: bool,
     /// VXLAN tunnels that each get a copy.
     pub tunnels: Vec<TunnelOutput>,
-    /// Copy for sleeve. The destination of a flood is this host.
+    /// Short IDs for the copy that goes to sleeve, if any. For a flood, `dst` is this host's own ID.
     pub to_sleeve: Option<ShortIdPair>,
 }
 
@@ -149,7 +149,7 @@ pub(super) struct ForwardingRules {
     pub interfaces: BTreeSet<Mac>,
 }
 
-/// Returns `reason` as an error if the condition holds.
+/// Returns `reason` as an error if `condition` is true.
 fn refuse_if(condition: bool, reason: &'static str) -> Result<(), &'static str> {
     if condition { Err(reason) } else { Ok(()) }
 }
@@ -173,7 +173,8 @@ fn tunnel(hop: &NextHop, peers: ShortIdPair, ttl: u8, mtu: Option<u32>) -> Tunne
     }
 }
 
-/// Sends frames to a next hop. `verdicts` are those for VXLAN and for sleeve.
+/// Returns the decision that sends frames to a next hop. `verdicts` names the counter to use if the
+/// hop is VXLAN, and the one to use if it is sleeve.
 fn unicast(
     hop: &NextHop,
     peers: ShortIdPair,
@@ -193,8 +194,8 @@ fn unicast(
 }
 
 impl ForwardingRules {
-    /// Returns the key of the flow for a frame. One flow relays all frames between two peers, and
-    /// one floods all ARP requests and neighbour solicitations of a container.
+    /// Generalises a frame's key to the key of its flow. This lets one flow relay all frames between two
+    /// peers, and one flow flood all ARP requests and neighbour solicitations of a container.
     pub(super) fn widen(&self, key: OvsFlowKey) -> OvsFlowKey {
         let macs = match (key.ingress, key.macs) {
             (IngressPort::Vxlan(outer), _) if outer.peers.dst != self.own_id => None,
@@ -212,7 +213,8 @@ impl ForwardingRules {
                 let ttl = if tag & OVS_LEAF_TAG == 0 { TTL } else { 0 };
                 self.deliver(key, u32::from(tag) & SHORT_ID_MASK, ttl, "from_sleeve")
             }
-            // The source peer has no short ID. Replies reach it as floods.
+            // An untagged frame comes from a peer without a short ID. Its MAC address cannot be learnt, so
+            // replies to it are flooded.
             (IngressPort::Sleeve, None) => Ok(FlowDecision {
                 to_bridge: true,
                 ..FlowDecision::new("bridge_in")
@@ -309,7 +311,8 @@ impl ForwardingRules {
         Ok(FlowDecision { from, ..decision })
     }
 
-    /// Delivers frames of peer `src` on this host. Floods also go on with `ttl`, unless that is 0.
+    /// Delivers frames from peer `src` to this host's bridge. Flooded frames are also passed on to other
+    /// peers with `ttl`, unless that is 0.
     fn deliver(
         &self,
         key: &OvsFlowKey,
@@ -340,8 +343,8 @@ impl ForwardingRules {
             return decision;
         }
 
-        // With host keys, sleeve sends ARP and neighbour discovery to hosts that are no neighbours
-        // (wire.md 13.11).
+        // In a cluster with host keys, also give the frame to sleeve, which sends ARP and neighbour
+        // discovery directly to hosts that are not neighbours (wire.md 13.11).
         if self.tables.shares_tree && src == self.own_id {
             decision.to_sleeve = Some(ShortIdPair { dst: src, src });
         }

@@ -1,4 +1,4 @@
-//! Atomic update of the network policy maps, which hold two copies (banks) of ports, addresses and
+//! Atomic update of the network policy maps, which contain two copies (banks) of ports, addresses and
 //! rules: writes the differences into the bank that is not in use, then switches.
 //!
 //! States: bank 0 or bank 1 is *in use*, as the lowest bit of the generation says; the other is
@@ -25,8 +25,8 @@ use super::pins;
 use crate::fastdp::maps::{MapsError, failed, open};
 use crate::fastdp::table::{MirroredMap, MirroredTrie};
 
-/// Time after a switch during which the old bank is not written. Programs that still read it need
-/// microseconds.
+/// Time after a switch during which the old bank is not written, because running BPF programs may
+/// still read it. They only need microseconds.
 const SWITCH_GRACE: Duration = Duration::from_millis(2);
 
 pub(super) struct PolicyBanks {
@@ -53,8 +53,8 @@ impl PolicyBanks {
         Ok(banks)
     }
 
-    /// Reads the maps, and repairs that of the ports. Returns whether any map differed from what
-    /// was written.
+    /// Reads all maps back, and repairs the map of ports. Returns whether any map differed from what was
+    /// written.
     pub(super) fn reread(&mut self) -> Result<bool, MapsError> {
         let found = self.map.get(&0, 0).map_err(failed(pins::SETTINGS))?;
         let has_other_settings = std::mem::replace(&mut self.settings, found) != found;
@@ -64,7 +64,8 @@ impl PolicyBanks {
             | self.rules.reread()?)
     }
 
-    /// Returns the rule sets that a port has now; `None` if it is closed.
+    /// Returns the rule sets that apply to a port now. Returns `None` if the port is unknown and unknown
+    /// ports are blocked.
     pub(super) fn rule_sets(&self, ifindex: u32) -> Option<[u32; 2]> {
         let bank = self.settings.generation & 1;
         let rules = self.ports.written().get(&PortKey { bank, ifindex });

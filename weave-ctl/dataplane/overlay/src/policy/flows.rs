@@ -21,8 +21,8 @@ pub struct FlowTables {
     sets: LpmTrie<MapData, FlowSetKey, FlowSet>,
     map: Array<MapData, HostSettings>,
     host: HostSettings,
-    /// The tables were empty when they were opened, and the connections that exist have not been
-    /// entered yet.
+    /// Whether the tables were empty when they were opened, and existing connections have not been added
+    /// yet.
     pub(super) is_new: bool,
 }
 
@@ -53,7 +53,7 @@ impl FlowTables {
         Ok(flows)
     }
 
-    /// Sets the MAC address of the bridge: only frames to it reach this host.
+    /// Sets the MAC address of the bridge, by which the BPF programs recognise frames for this host.
     ///
     /// # Errors
     /// Fails if the kernel refuses.
@@ -87,7 +87,7 @@ impl FlowTables {
                     was_used |= self.sets.remove(&Key::new(FlowSetKey::BITS, key)).is_ok();
                 }
 
-                // A level is used only after the one before it.
+                // Levels are filled in order, so all levels after an unused one are empty too.
                 if !was_used {
                     break;
                 }
@@ -95,7 +95,7 @@ impl FlowTables {
         }
     }
 
-    /// Returns the destinations of the live flows that the container behind a port has begun.
+    /// Returns the destinations of the live flows that the container behind a port has initiated.
     #[must_use]
     pub fn destinations(&self, ifindex: u32) -> BTreeSet<IpAddr> {
         let now = monotonic_s();

@@ -1,7 +1,7 @@
 //! Enforcement of network policy in the kernel: its maps, and its filters at the containers' ports.
 //!
-//! The fast path reads the same maps, but neither needs the other. Maps and filters outlive the
-//! daemon.
+//! The fast path reads the same maps, but policy and fast path each work without the other. Maps and
+//! filters outlive the daemon.
 //!
 //! `Enforcer` loads the programs, commits compiled rules to the maps atomically, and attaches the
 //! filters. It also gives access to the counters of denials, the tracked connections and the names
@@ -40,7 +40,7 @@ use probe::TestFrame;
 /// Hooks of the filters, for each [`Direction`].
 pub const HOOKS: [Hook; 2] = [Hook::PodIn, Hook::PodOut];
 
-/// Filter for translated packets, with the index and the name of its interface.
+/// A filter that checks packets after NAT: its hook, and the index and name of its interface.
 pub type Exit = (Hook, u32, String);
 
 /// Container's port that needs the filters.
@@ -76,7 +76,7 @@ impl Enforcer {
     /// `host_nat` see [`loader::load`].
     ///
     /// # Errors
-    /// Fails if the kernel refuses. So do the other functions.
+    /// Fails if the kernel refuses.
     pub fn load(bpf_dir: &Path, host_nat: HostNat, max_flows: u32) -> anyhow::Result<Self> {
         Ok(Self {
             ebpf: loader::load_policy(bpf_dir, host_nat)?,
@@ -91,8 +91,8 @@ impl Enforcer {
         })
     }
 
-    /// Replaces all rules at one moment; after an error the earlier ones stay. `flags` are those of
-    /// [`weave_common::policy::Settings`].
+    /// Replaces all rules atomically. After an error the earlier rules still apply. `flags` are the flags
+    /// of [`weave_common::policy::Settings`].
     ///
     /// # Errors
     /// If the rules do not fit into the BPF maps, or the kernel refuses an update.
@@ -129,9 +129,9 @@ impl Enforcer {
         Ok(self.banks.set_addresses(changes)?)
     }
 
-    /// Returns the ports whose rules in `tables` depend on TCP connections that the programs may
-    /// not have tracked. These need [`Self::track`], and secondary ports also
-    /// [`Self::track_opened`].
+    /// Returns the ports that are about to get rules from `tables`, and whose existing TCP connections
+    /// the BPF programs may not have tracked. To keep those connections working, pass them to
+    /// [`Self::track`], and for secondary ports also to [`Self::track_opened`].
     #[must_use]
     pub fn untracked(&self, tables: &PolicyTables) -> Vec<u32> {
         let untracked = tables.ports.iter().filter(|(ifindex, new)| {
@@ -149,7 +149,7 @@ impl Enforcer {
         untracked.map(|(ifindex, _)| *ifindex).collect()
     }
 
-    /// Enters a TCP connection that the container behind a port has accepted.
+    /// Starts tracking an existing TCP connection that the container behind a port has accepted.
     ///
     /// # Errors
     /// If the BPF program that records the connection cannot be loaded or run.
@@ -166,7 +166,7 @@ impl Enforcer {
         )
     }
 
-    /// Enters a TCP connection that the container behind a port has opened.
+    /// Starts tracking an existing TCP connection that the container behind a port has opened.
     ///
     /// # Errors
     /// As [`Self::track`].
@@ -224,8 +224,8 @@ impl Enforcer {
             .filter_map(|(ifindex, port)| Some((*ifindex, port.source?)));
         self.sources.replace(&sources.collect())?;
 
-        // A port keeps its entry whatever its rules are, so that no frame is deferred and then not
-        // recognised.
+        // When the verdict on a frame is deferred until after NAT, the sending port is looked up in this
+        // map. List every port, even one without rules, so that the lookup cannot fail after a change.
         let senders = ports
             .iter()
             .filter(|(ifindex, _)| **ifindex <= mark::MAX_SENDER)
@@ -256,7 +256,7 @@ impl Enforcer {
         Ok(failed)
     }
 
-    /// Attaches the filters that judge translated packets ([`Settings::AFTER_NAT`]).
+    /// Attaches the filters that check packets after NAT ([`Settings::AFTER_NAT`]).
     ///
     /// [`Settings::AFTER_NAT`]: weave_common::policy::Settings::AFTER_NAT
     ///
@@ -356,8 +356,7 @@ fn exit_pin(bpf_dir: &Path) -> PathBuf {
     pins::dir(bpf_dir).join(pins::EXIT_PROGRAM)
 }
 
-/// Gives a new port of the overlay the filter for translated packets, if the policy in force needs
-/// one.
+/// Attaches the filter for packets after NAT to a new overlay port, if the current policy needs it.
 ///
 /// # Errors
 /// Fails if the kernel refuses. The interface must then not become a port.
@@ -371,7 +370,8 @@ pub fn guard_exit(bpf_dir: &Path, interface: &str) -> anyhow::Result<()> {
 
 /// Removes the filters of network policy from an interface, if it has them.
 pub fn remove_filters(interface: &str) {
-    // The filters of the exits have the same directions and priority.
+    // This also removes the filters for packets after NAT, which have the same directions and
+    // priority.
     for hook in HOOKS {
         attach::remove_filter_of(hook, interface);
     }

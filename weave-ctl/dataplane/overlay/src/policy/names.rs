@@ -1,8 +1,8 @@
 //! Names that containers have resolved, and the verdicts that follow from them (control.md 6.10).
 //!
-//! Each port has a share of both maps. The verdicts are derived from the names and the rules, and
-//! so are written again whenever the rules change. Only the daemon removes entries: nothing expires
-//! while it is away.
+//! `NameMaps` writes two BPF maps, one with the names and one with the verdicts, and limits each port
+//! to a share of both. The verdicts are derived from the names and the rules, so they are rewritten
+//! whenever the rules change. Only the daemon removes entries, so nothing expires while it is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -28,11 +28,11 @@ use crate::fastdp::table::MirroredTrie;
 /// Time for which an address stays open after its TTL, or after its last use, in seconds. Many
 /// clients cache addresses for a minute whatever their TTL.
 const GRACE_S: u32 = 120;
-/// Longest TTL that counts, in seconds.
+/// Upper limit for the TTL of an answer, in seconds.
 const MAX_TTL_S: u64 = 24 * 3600;
-/// Size at which a share needs [`NameMaps::sweep`]. The rest is for the next answer.
+/// Number of entries at which a port needs [`NameMaps::sweep`]. This leaves room for the next answer.
 const ALMOST_FULL: usize = MAX_NAMES_PER_PORT * 3 / 4;
-/// Size to which [`NameMaps::sweep`] reduces such a share.
+/// Number of entries to which [`NameMaps::sweep`] reduces a port that is almost full.
 const HALF_FULL: usize = MAX_NAMES_PER_PORT / 2;
 
 type Address = [u8; 16];
@@ -87,7 +87,7 @@ impl NameMaps {
         Ok(Self { names, verdicts })
     }
 
-    /// Reverts what another process has changed. Returns whether there was anything.
+    /// Reverts the changes that another process has made. Returns whether there were any.
     pub(super) fn repair(&mut self) -> Result<bool, MapsError> {
         Ok(self.names.repair()? | self.verdicts.repair()?)
     }
@@ -142,7 +142,7 @@ impl NameMaps {
             .map(|(key, entry)| resolution(key, entry))
     }
 
-    /// Returns the names that have led the container behind a port to an address.
+    /// Returns the names that the container behind a port has resolved to an address.
     #[must_use]
     pub fn leading_to(&self, ifindex: u32, address: IpAddr) -> Vec<String> {
         let address = ip_bytes(host_ip(address));
@@ -176,7 +176,8 @@ impl NameMaps {
     /// If the kernel refuses an update.
     pub fn add(
         &mut self,
-        (world, tables): (&World, &PolicyTables),
+        world: &World,
+        tables: &PolicyTables,
         ifindex: u32,
         resolved: &[NameResolution],
         ttl: Duration,
@@ -260,8 +261,8 @@ impl NameMaps {
         verdicts
     }
 
-    /// Replaces the verdicts of one address. New ones come first, so that no allowed packet is
-    /// lost.
+    /// Replaces the verdicts of one address. New verdicts are written before stale ones are removed, so
+    /// that no allowed packet is dropped in between.
     fn write(
         &mut self,
         rules: &RuleSet<'_>,
@@ -295,7 +296,8 @@ impl NameMaps {
         let mut addresses = BTreeMap::<u32, BTreeSet<IpAddr>>::new();
         for ((key, bits), entry) in self.names.written().clone() {
             let owner = world.owner(ip_of(&key));
-            // A name can arrive before the labels of its container.
+            // An owner of 0 means that the name was resolved before the container at this address was
+            // known. Keep the entry, and fill in the owner now.
             let is_current = world.ports.contains_key(&key.ifindex)
                 && [0, owner].contains(&entry.owner)
                 && world.accepts_at(key.ifindex, &resolution(&key, &entry));
@@ -326,7 +328,7 @@ impl NameMaps {
         Ok(wanted)
     }
 
-    /// Removes all other verdicts.
+    /// Removes all verdicts that are not in `wanted`.
     pub(super) fn retain(
         &mut self,
         wanted: BTreeMap<(NamedKey, u32), Verdict>,
@@ -340,15 +342,16 @@ impl NameMaps {
         self.names.replace(BTreeMap::new(), |_| true)
     }
 
-    /// Closes the expired addresses of a port, unless they are in use or belong to the latest
-    /// answer for their name (nginx and others look a name up only once). A port that is almost
-    /// full also loses the addresses that were resolved longest ago, and those in use last.
+    /// Removes the expired addresses of a port, unless they are in use or belong to the latest answer for
+    /// their name (nginx and others resolve a name only once). If the port is almost full, also removes
+    /// the addresses that were resolved longest ago, unused ones first.
     ///
     /// # Errors
     /// If the kernel refuses an update.
     pub fn sweep(
         &mut self,
-        (world, tables): (&World, &PolicyTables),
+        world: &World,
+        tables: &PolicyTables,
         ifindex: u32,
         used: &BTreeMap<IpAddr, UseEvidence>,
     ) -> Result<(), MapsError> {

@@ -26,10 +26,10 @@ pub(crate) const MAPS: [&str; 12] = [
 ];
 /// File name under which the policy programs pin their own map for source validation.
 pub(crate) const SOURCES: &str = "POLICY_SOURCES";
-/// File name of the pinned program for the exits of a Kubernetes node.
+/// File name of the pinned program that filters packets leaving a Kubernetes node after NAT.
 pub(super) const EXIT_PROGRAM: &str = "weave_exit";
 
-/// Returns the subdirectory of `bpf_dir` that holds the maps of network policy.
+/// Returns the subdirectory of `bpf_dir` that contains the maps of network policy.
 #[must_use]
 pub fn dir(bpf_dir: &Path) -> PathBuf {
     bpf_dir.join(format!("policy-v{MAP_VERSION}"))

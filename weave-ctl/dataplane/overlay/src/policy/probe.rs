@@ -1,4 +1,5 @@
-//! Frames for `BPF_PROG_TEST_RUN`, with which `weave policy check` asks the loaded programs.
+//! Test frames for `BPF_PROG_TEST_RUN`. `weave policy check` runs them through the loaded programs to
+//! get the kernel's own verdict.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -40,7 +41,7 @@ impl From<&ConnectionProbe> for TestFrame {
 }
 
 impl TestFrame {
-    /// Runs the frame. If it has no destination MAC address, it gets `host_mac`.
+    /// Runs the frame through `program`. An all-zero destination MAC address is replaced by `host_mac`.
     pub(super) fn run(
         &self,
         program: &SchedClassifier,

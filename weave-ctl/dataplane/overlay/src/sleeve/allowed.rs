@@ -1,5 +1,6 @@
-//! Allowed addresses of the hosts in a cluster with host keys: applies the rules of
-//! [`weave_common::allowed`] to the frames that no BPF program checks (wire.md 13.11).
+//! Address checks for sleeve. In a cluster with host keys, each host may only use the IP addresses
+//! that it owns or has been granted. `AddressChecker` applies these rules ([`weave_common::allowed`])
+//! to the frames that no BPF program checks (wire.md 13.11).
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +18,7 @@ use super::shared::ThreadContext;
 use super::snapshot::SleeveSnapshot;
 use super::{FrameSource, NextHop};
 
-/// Latest address that each known host has used without being allowed to, with the time.
+/// For each host, the last address that it used without permission, and when.
 #[derive(Default)]
 pub(crate) struct AddressRefusals(Mutex<BTreeMap<PeerName, (IpAddr, Now)>>);
 
@@ -51,14 +52,14 @@ pub(crate) fn parse(frame: &[u8]) -> Packet {
     packet
 }
 
-/// Returns whether a flood stays off the spanning tree, because its origin sends the
-/// [`direct_copies`].
+/// Returns whether a flooded frame must not be passed along the spanning tree, because its origin
+/// sends it to each receiver directly; see [`direct_copies`].
 pub(crate) fn bypasses_tree(snapshot: &SleeveSnapshot, frame: &[u8]) -> bool {
     snapshot.allowed.is_some() && snapshot.tables.shares_tree && parse(frame).audience().is_some()
 }
 
-/// Returns the peers that get a flood of this host from end to end; `None` if the flood follows the
-/// spanning tree.
+/// Returns the peers to which this host sends a flooded frame directly. Returns `None` if the frame
+/// follows the spanning tree instead.
 pub(crate) fn direct_copies(
     snapshot: &SleeveSnapshot,
     context: &ThreadContext,
@@ -76,7 +77,7 @@ pub(crate) fn direct_copies(
     let (mut peers, delivery) = match packet.audience()? {
         Audience::Users(ip) => {
             let mut holders = allowed.users(ip_addr(ip));
-            // The BPF programs have sent this copy.
+            // The BPF programs have already sent a copy to the address's owner, so skip that peer.
             if context.source == FrameSource::Bpf
                 && let Some(owner) = allowed.owner(ip_addr(ip))
                 && let Some(NextHop::Vxlan { .. }) = tables.unicast.get(&owner)
@@ -85,8 +86,8 @@ pub(crate) fn direct_copies(
             }
             (holders, DeliveryKind::Unicast)
         }
-        // Packets reach the only holder of an address even with a stale MAC address, so no path is
-        // opened for it.
+        // If only one host may use the address, packets reach it even with a stale MAC address. So
+        // announce it only over paths that are already open.
         Audience::Clients(ip) if allowed.users(ip_addr(ip)).len() < 2 => {
             (open.collect(), DeliveryKind::Announcement)
         }
@@ -109,7 +110,8 @@ pub(crate) struct AddressChecker<'a> {
 }
 
 impl AddressChecker<'_> {
-    /// Returns the authority of a frame from the peer `src`; `None` if the frame is refused.
+    /// Checks the source address of a frame from the peer `src`. Returns how far the frame can be trusted
+    /// for MAC learning, or `None` if it must be dropped.
     pub(crate) fn admit(
         &self,
         packet: &Packet,
@@ -133,8 +135,8 @@ impl AddressChecker<'_> {
         None
     }
 
-    /// Returns the way of a frame from this host. `by_mac` is the peer of its destination MAC
-    /// address.
+    /// Decides where a frame from this host goes. `by_mac` is the peer at which its destination MAC
+    /// address was learnt.
     pub(crate) fn route(&self, packet: &Packet, by_mac: Option<PeerName>) -> FrameRoute<PeerName> {
         let own_name = self.context.own_name;
         let route = packet.route(self, by_mac);
@@ -146,7 +148,8 @@ impl AddressChecker<'_> {
         } else if route != FrameRoute::To(own_name)
             && packet.admit(self, own_name, false) == Admission::Refused
         {
-            // The receiver decides, but the sender's operator should learn of it too.
+            // The receiver will drop this frame. Send it anyway, but record the problem here, so that
+            // this host's operator sees it too.
             self.context.counters.sent_unallowed.count();
             self.record_refusal(own_name, packet.claimed());
         }

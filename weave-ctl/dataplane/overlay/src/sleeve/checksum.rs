@@ -31,7 +31,8 @@ fn sum_words(data: &[u8]) -> u64 {
     // addition.
     let (words, rest) = data.as_chunks::<4>();
 
-    // `Iterator::sum` is not always inlined, and is then compiled without AVX2.
+    // Use a plain loop, because `Iterator::sum` is not always inlined and would then be compiled
+    // without AVX2.
     let mut total = 0;
     for word in words {
         total += u64::from(u32::from_ne_bytes(*word));

@@ -19,8 +19,8 @@ const MAX_IP: usize = 65535;
 const MAX_CHUNKS: usize = 128;
 /// Offset of the IP header: length of an Ethernet header, in bytes.
 const L3: usize = 14;
-/// Length of the shortest frame from which the kernel removes a tag. Shorter ones are padded, as on
-/// Ethernet.
+/// Length of the shortest frame from which the kernel removes a VLAN tag. Shorter frames are padded
+/// to this length.
 const MIN_TAGGED: usize = L3 + 2;
 
 const FIN_SYN_RST_URG_ECE_CWR: u8 = 0xe7;
@@ -214,7 +214,8 @@ impl CoalescedFlow {
             let id = frame.get(L3 + 4..).and_then(|rest| rest.first_chunk());
             self.has_same_bytes(frame, L3..L3 + 2)
                 && self.has_same_bytes(frame, L3 + 6..L3 + 10)
-                // Without DF the ID identifies fragments, and segmentation increments the ID.
+// Without DF the IDs matter for reassembly, so they must be consecutive, as they will be
+// when the kernel segments the packet again.
                 && (df || id.is_some_and(|id| u16::from_be_bytes(*id) == self.next_id))
         };
 
@@ -223,7 +224,8 @@ impl CoalescedFlow {
             && segment.seq == self.next
             && segment.payload <= first.payload
             && first.headers - L3 + self.total + segment.payload <= MAX_IP
-            // Acknowledgement number and header length; window; urgent pointer and options.
+// These TCP fields must match too: acknowledgement number, header length, window, urgent
+// pointer and options.
             && self.has_same_bytes(frame, l4 + 8..l4 + 13)
             && self.has_same_bytes(frame, l4 + 14..l4 + 16)
             && self.has_same_bytes(frame, l4 + 18..first.headers)

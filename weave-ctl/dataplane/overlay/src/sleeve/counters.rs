@@ -87,22 +87,22 @@ counters! {
     relayed_vxlan,
     /// Copies of broadcast frames sent to other peers.
     flood_copies,
-    /// Copies of multicast not sent, as nobody listens behind the neighbour.
+    /// Multicast copies not sent, because nothing behind the neighbour has joined the group.
     multicast_spared,
     /// Broadcast frames received from a neighbour that is not upstream in the spanning tree.
     /// Delivered to this host only.
     flood_astray,
     /// Copies of floods not sent, as their network is outside the neighbour's scope.
     flood_hidden,
-    /// Floods that another host has passed on, but that are not for this one, or not from an
-    /// address of their origin.
+    /// Relayed floods that were dropped, because they are not meant for this host, or their origin
+    /// may not use their source address.
     flood_filtered,
     /// Frames sent from an address that this host may not use, so that other peers drop them.
     sent_unallowed,
     /// Frames delivered to the container with the destination IP address, although they were for
     /// another MAC address.
     readdressed,
-    /// Frames that have waited for the path to their peer.
+    /// Frames that were queued until the path to their peer was open.
     held,
     /// Frames split into IP fragments by the worker threads.
     fragmented,
@@ -127,7 +127,7 @@ counters! {
     /// Dropped: no host may use the destination address, or a unicast packet has a group MAC
     /// address.
     drop_unallowed_destination,
-    /// Dropped: a host has sent it in the name of another one.
+    /// Dropped: the sending host claimed to be another host.
     drop_forged_origin,
     /// Dropped: no route to the destination peer.
     drop_no_route,

@@ -40,7 +40,8 @@ pub(super) fn class(frame: &[u8]) -> u8 {
     })
 }
 
-/// Returns whether a frame must be dropped, because it cannot take the mark of its packet.
+/// Returns whether a frame must be dropped because its outer packet is marked as congested, but the
+/// frame does not support ECN.
 pub(super) fn refuses(frame: &[u8], outer: u8) -> bool {
     outer == ecn::CE
         && ip_start(frame).is_some_and(|IpStart { start, is_ipv6 }| {
@@ -48,7 +49,7 @@ pub(super) fn refuses(frame: &[u8], outer: u8) -> bool {
         })
 }
 
-/// Passes the mark of a packet on to the frames in its records.
+/// Copies the ECN mark of an outer packet to all the frames that it carries.
 pub(super) fn mark_all(records: &mut [u8], outer: u8) {
     let frames: Vec<Range<usize>> = packet::records(records)
         .flatten()

@@ -95,7 +95,7 @@ pub struct SleeveEngine {
     context: ThreadContext,
     /// Receiver for the packets of all TCP streams, which runs in the thread of its caller.
     from_streams: Mutex<Option<IncomingHalf>>,
-    /// Sender of the held frames, which runs in the thread that sets the tables.
+    /// Sends the frames that were queued for a path to open. It runs in the thread that sets the tables.
     held_sender: Mutex<Option<FrameSender>>,
     thread_counters: Vec<Arc<ThreadCounters>>,
     /// Sum of the counters of threads that have ended.
@@ -104,6 +104,19 @@ pub struct SleeveEngine {
     /// Write end of a pipe. Closing the pipe stops the threads.
     stop: Option<PipeWriter>,
     threads: Vec<JoinHandle<()>>,
+}
+
+/// State that each handler of frames needs, in either direction.
+struct ThreadState {
+    sender: FrameSender,
+    reader: SnapshotReader,
+    macs: Arc<SleeveMacTable>,
+}
+
+impl ThreadState {
+    fn into_incoming(self) -> IncomingHalf {
+        IncomingHalf::new(self.sender, self.reader, self.macs)
+    }
 }
 
 impl SleeveEngine {
@@ -210,15 +223,18 @@ impl SleeveEngine {
 
         for (number, tap) in taps.into_iter().enumerate() {
             let tap = Arc::new(tap);
-            let (sender, reader, macs) = self.thread_state(number, &tap);
+            let ThreadState {
+                sender,
+                reader,
+                macs,
+            } = self.thread_state(number, &tap);
             let outgoing = OutgoingHalf::new(Arc::clone(&tap), sender, reader, macs);
-            let (sender, reader, macs) = self.thread_state(number, &tap);
-            let incoming = IncomingHalf::new(sender, reader, macs);
+            let incoming = self.thread_state(number, &tap).into_incoming();
 
             if number == 0 {
-                let (sender, reader, macs) = self.thread_state(number, &tap);
-                self.from_streams = Mutex::new(Some(IncomingHalf::new(sender, reader, macs)));
-                let (sender, ..) = self.thread_state(number, &tap);
+                let from_streams = self.thread_state(number, &tap).into_incoming();
+                self.from_streams = Mutex::new(Some(from_streams));
+                let ThreadState { sender, .. } = self.thread_state(number, &tap);
                 self.held_sender = Mutex::new(Some(sender));
             }
 
@@ -231,13 +247,9 @@ impl SleeveEngine {
         Ok(())
     }
 
-    /// Creates what one user of the TAP's queue `number` needs to handle frames, and registers its
+    /// Creates the state for one handler of frames on the TAP's queue `number`, and registers its
     /// counters.
-    fn thread_state(
-        &mut self,
-        number: usize,
-        tap: &Arc<Tap>,
-    ) -> (FrameSender, SnapshotReader, Arc<SleeveMacTable>) {
+    fn thread_state(&mut self, number: usize, tap: &Arc<Tap>) -> ThreadState {
         let context = Arc::new(ThreadContext {
             sockets: Arc::clone(self.sockets.get(number).unwrap_or(&self.context.sockets)),
             counters: Arc::default(),
@@ -245,11 +257,11 @@ impl SleeveEngine {
         });
         self.thread_counters.push(Arc::clone(&context.counters));
 
-        (
-            FrameSender::new(context, Arc::clone(tap)),
-            SnapshotReader::new(Arc::clone(&self.published)),
-            Arc::clone(&self.macs),
-        )
+        ThreadState {
+            sender: FrameSender::new(context, Arc::clone(tap)),
+            reader: SnapshotReader::new(Arc::clone(&self.published)),
+            macs: Arc::clone(&self.macs),
+        }
     }
 
     /// Stops the threads, which removes the TAP.
@@ -285,14 +297,14 @@ impl SleeveEngine {
         Ok(())
     }
 
-    /// Offers each datagram to `divert` first, which returns whether it has taken it, and must not
-    /// block. Only the first call has an effect.
+    /// Registers a callback that sees each received datagram before sleeve does. It returns true if it
+    /// has consumed the datagram, and must not block. Only the first call has an effect.
     pub fn divert(&self, divert: impl Fn(SocketAddr, &[u8]) -> bool + Send + Sync + 'static) {
         let _ = self.context.divert.set(Box::new(divert));
     }
 
-    /// Calls `report` for the first frames to a peer in [`SleeveTables::on_demand`]. It must not
-    /// block. Only the first call has an effect.
+    /// Registers a callback that is told when frames are sent to a peer whose path is only opened on
+    /// demand ([`SleeveTables::on_demand`]). It must not block. Only the first call has an effect.
     pub fn on_demand(&self, report: impl Fn(PeerName) + Send + Sync + 'static) {
         let _ = self.context.on_demand.set(Box::new(report));
     }
@@ -315,8 +327,8 @@ impl SleeveEngine {
         self.ifindex
     }
 
-    /// Makes the kernel decrypt the packets of ESP that arrive at sleeve's port on the address
-    /// `local`, also between two daemons.
+    /// Makes the kernel decrypt ESP packets that arrive at sleeve's port on the address `local`. This
+    /// keeps working while the daemon restarts.
     ///
     /// # Errors
     ///
@@ -348,8 +360,8 @@ impl SleeveEngine {
         })
     }
 
-    /// Adds a session. Packets with its session ID, or else its peer's name, belong to it from now
-    /// on, and no longer to an earlier one (wire.md 6.5).
+    /// Adds a session, which takes over from any earlier one. From now on it receives the packets that
+    /// carry its session ID, or its peer's name if they have no session ID (wire.md 6.5).
     pub fn add(&self, connection: SleeveConnection, state: PathState) {
         let peer = self.peer(connection.remote);
         self.published
@@ -380,7 +392,8 @@ impl SleeveEngine {
         }
     }
 
-    /// Sets the multicast groups that each neighbour needs. Those that are not listed get all.
+    /// Sets the multicast groups that each neighbour needs. A neighbour that is not listed gets all
+    /// groups.
     pub fn set_groups(&self, groups: impl Iterator<Item = (PeerName, BTreeSet<IpAddr>)>) {
         let groups = Arc::new(groups.collect());
         self.published.change(|snapshot| snapshot.groups = groups);
@@ -391,8 +404,8 @@ impl SleeveEngine {
         self.published.change(|snapshot| snapshot.allowed = allowed);
     }
 
-    /// Returns the latest address that each host has used without being allowed to, according to
-    /// the threads' checks, with the time since then.
+    /// Returns, for each host, the last address that the worker threads have seen it use without
+    /// permission, and how long ago that was.
     #[must_use]
     pub fn unallowed(&self) -> Vec<(PeerName, IpAddr, Duration)> {
         let refusals = self.context.refusals.lock();
@@ -474,14 +487,15 @@ impl SleeveEngine {
         }
     }
 
-    /// Returns the state that all present and future sessions with a peer share while the caller
-    /// keeps it.
+    /// Returns the state that all sessions with a peer share. Future sessions reuse it for as long as the
+    /// caller keeps the `Arc`.
     #[must_use]
     pub fn peer(&self, name: PeerName) -> Arc<SleevePeer> {
         self.peers.get_or_add(name)
     }
 
-    /// Returns the counts of frames, for one sampler.
+    /// Returns the frame counters from which the traffic sampler measures each peer. Only one sampler may
+    /// use them.
     #[must_use]
     pub fn meter(&self) -> Box<dyn TrafficMeter> {
         Box::new(Arc::clone(&self.peers.tallies))
@@ -546,8 +560,8 @@ impl SleeveEngine {
         self.macs.set_container_macs(macs);
     }
 
-    /// Sets the MAC address of the container on this host that has each IP address. Those of
-    /// containers that have left are forgotten, as they may turn up on another host.
+    /// Sets the MAC address for each IP address of this host's containers. The MAC addresses of
+    /// containers that have left are forgotten, because they may reappear on another host.
     pub fn set_containers(&self, containers: BTreeMap<IpAddr, Mac>) {
         let earlier = Arc::clone(&self.published.get().containers);
         if *earlier == containers {

@@ -1,9 +1,9 @@
 //! Sockets through which the kernel receives NAT-T (RFC 3948) on sleeve's port. Nobody reads them,
-//! so they also work while only the standby process holds them (control.md 8.7).
+//! so they also work while only the standby process keeps them open (control.md 8.7).
 //!
-//! The kernel takes nearly all that such a socket gets for ESP. A filter on the port therefore
-//! gives it only what begins with [`NAT_T_SPI_BITS`]. The filter selects a socket by its position
-//! in the order of binding, and when a socket closes, the last one takes its position.
+//! The kernel treats nearly every packet on such a socket as ESP. A `SO_REUSEPORT` filter therefore
+//! gives it only the packets that begin with [`NAT_T_SPI_BITS`]. The filter selects a socket by its
+//! position in the order of binding. When a socket closes, the last one takes its position.
 //!
 //! Invariant: the sockets of one address close all together or not at all. Position and filter thus
 //! stay valid for later daemons.
@@ -22,14 +22,14 @@ use weave_sockets::{SocketClaim, SocketKey};
 
 use super::socket::{DualSocket, FamilySocket};
 
-/// Index in [`SocketKey::Udp`], above those of all workers.
+/// Index of the ESP socket in [`SocketKey::Udp`]. It is higher than any worker's.
 const INDEX: usize = 0xffff;
 // From `linux/udp.h`.
 const UDP_ENCAP: i32 = 100;
 const UDP_ENCAP_ESPINUDP: i32 = 2;
 
-/// Returns the number of workers whose sockets an earlier daemon has left on a port. This one must
-/// not have fewer.
+/// Returns the number of workers whose sockets the previous daemon has left on a port. This daemon
+/// needs at least as many workers, so that every socket is read.
 pub(crate) fn inherited_workers(port: u16) -> usize {
     weave_sockets::snapshot()
         .into_keys()
@@ -60,9 +60,9 @@ impl EspSockets {
             by_address: BTreeMap::new(),
         };
 
-        let held = weave_sockets::snapshot();
+        let inherited = weave_sockets::snapshot();
         for socket in sleeve.both().into_iter().flatten() {
-            if held.contains_key(&SocketKey::Udp(socket.address, INDEX)) {
+            if inherited.contains_key(&SocketKey::Udp(socket.address, INDEX)) {
                 sockets.open_beside(socket)?;
             }
         }
@@ -70,9 +70,10 @@ impl EspSockets {
         Ok(sockets)
     }
 
-    /// Opens the socket on the address of one of sleeve's, unless it is open.
+    /// Opens the ESP socket at the same address as the socket `sleeve`, unless it is open already.
     pub(crate) fn open_beside(&mut self, sleeve: &FamilySocket) -> io::Result<()> {
-        // Sleeve takes an ephemeral port if a user occupies its own.
+        // Port 0 means that sleeve has fallen back to an ephemeral port, because another user
+        // occupies the configured one.
         if sleeve.address.port() == 0 {
             return Err(io::ErrorKind::AddrInUse.into());
         }
@@ -88,7 +89,7 @@ impl EspSockets {
     }
 }
 
-/// Binds a socket behind the `count` that share the address of `sleeve`.
+/// Binds the ESP socket after the `count` sockets that already share the address of `sleeve`.
 fn bind(sleeve: &FamilySocket, count: u32) -> io::Result<RawSocket> {
     let address = sleeve.address;
     let socket = RawSocket::new(
@@ -104,9 +105,9 @@ fn bind(sleeve: &FamilySocket, count: u32) -> io::Result<RawSocket> {
     sockopt::set_freebind(&socket)?;
     sockopt::set(&socket, libc::SOL_UDP, UDP_ENCAP, UDP_ENCAP_ESPINUDP)?;
 
-    // No `UDP_GRO`: GRO ignores the filter, and would hand packets of sleeve to ESP
-    // (docs/reference/encryption.md). The filter comes first, so that the new socket never gets a
-    // packet of sleeve.
+    // Do not enable `UDP_GRO`, because GRO ignores the filter and would hand sleeve's packets to ESP
+    // (docs/reference/encryption.md). Attach the filter before binding, so that the new socket never
+    // gets one of sleeve's packets.
     attach_filter(sleeve, count)?;
     socket.bind(&address.into())?;
     Ok(socket)

@@ -13,11 +13,11 @@ use weave_common::policy::TCP;
 use super::macs::Mac;
 use super::segment::network;
 
-/// Work of a round, in bytes sent.
+/// Amount of work in one round. Work is measured in bytes sent.
 const ROUND: usize = 4 << 20;
-/// Work that one container's datagrams can have in a round.
+/// Amount of work that one container's non-TCP frames may cause in a round.
 const SHARE: usize = ROUND / 4;
-/// Work of reading a frame, whether it is sent or dropped.
+/// Work that is charged for reading a frame, whether it is then sent or dropped.
 const FRAME_WORK: usize = 512;
 
 /// Work since the backlog began, or since the previous round ended.
@@ -28,7 +28,7 @@ pub(super) struct FairnessRound {
 }
 
 impl FairnessRound {
-    /// Counts a frame, and returns whether it is to be sent.
+    /// Counts a frame, and returns whether it should be sent.
     pub(super) fn admit(&mut self, sender: Mac, frame: &[u8]) -> bool {
         if self.total >= ROUND {
             *self = Self::default();
@@ -69,6 +69,7 @@ mod tests {
         let mut frame = vec![0; 64 << 10];
         frame[12] = 8;
         frame[23] = protocol;
+
         (0..count)
             .map(|_| usize::from(round.admit([sender; 6], &frame)))
             .sum()

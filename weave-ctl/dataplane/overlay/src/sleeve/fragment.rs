@@ -1,5 +1,8 @@
 //! Fragmentation of containers' packets, for paths on which the underlay's fragments do not arrive
 //! (wire.md 6.8).
+//!
+//! `kind` classifies a frame, and `split` divides its IPv4 or IPv6 packet into IP fragments that each
+//! fit the path. The receiving container reassembles them.
 
 use super::checksum;
 use super::packet::ETH_LEN;
@@ -96,8 +99,8 @@ pub(crate) fn split(
     }
 }
 
-/// Fragments an IPv6 packet as its sender would (RFC 8200 section 4.5). A fragment is divided
-/// further.
+/// Fragments an IPv6 packet as its sender would (RFC 8200 section 4.5). A packet that is already a
+/// fragment is split into smaller fragments.
 fn ipv6(
     frame: &[u8],
     mtu: u16,
@@ -111,8 +114,8 @@ fn ipv6(
     let length = u16::from_be_bytes(*frame.get(ETH_LEN + 4..)?.first_chunk()?);
     let frame = frame.get(..EXTENSIONS + usize::from(length))?;
 
-    // Each fragment repeats the headers for options and routing. `next` is the place of the
-    // following header's type.
+    // Skip the options and routing headers, which every fragment has to repeat. `next` is the offset
+    // of the "next header" field that describes what follows them.
     let mut next = ETH_LEN + 6;
     let mut end = EXTENSIONS;
     while matches!(frame.get(next)?, 0 | 43 | 60) {
@@ -160,7 +163,8 @@ fn ipv4(frame: &[u8], mtu: u16, scratch: &mut Vec<u8>, mut emit: impl FnMut(&[u8
         return 0;
     };
 
-    // The ID of a whole packet with DF need not be unique (RFC 6864).
+    // An unfragmented packet with DF need not have a unique ID (RFC 6864), but its fragments do, so
+    // give them a random one.
     let id = (packet.fragment == DF).then(rand::random::<[u8; 2]>);
 
     let head = packet.header.len();
@@ -231,6 +235,7 @@ pub(super) mod tests {
         frame.extend_from_slice(&fragment.to_be_bytes());
         frame.extend_from_slice(&[64, 17, 0, 0, 10, 32, 0, 1, 10, 32, 0, 2]);
         frame.extend(std::iter::repeat_n(1, options));
+
         let sum = checksum(&[&frame[14..]]);
         frame[24..26].copy_from_slice(&sum.to_be_bytes());
         frame.extend_from_slice(payload);
@@ -244,6 +249,7 @@ pub(super) mod tests {
         let count = split(frame, mtu, &mut scratch, |fragment| {
             fragments.push(fragment.to_vec())
         });
+
         assert_eq!(count, fragments.len());
         fragments
     }
@@ -272,11 +278,13 @@ pub(super) mod tests {
             IpKind::Ipv4 { df: true }
         );
         assert_eq!(kind(&frame(4, 0, &[0; 8], 0)), IpKind::Ipv4 { df: false });
+
         let altered = |at: usize, value| {
             let mut frame = frame(0, 0, &[0; 8], 0);
             frame[at] = value;
             kind(&frame)
         };
+
         assert_eq!(altered(14, 0x44), IpKind::Other, "header of 16 bytes");
         assert_eq!(
             altered(14, 0x48),
@@ -316,7 +324,7 @@ pub(super) mod tests {
 
     #[test]
     fn ipv6_packets_and_their_fragments_are_divided_behind_their_options() {
-        let payload = Vec::from_iter((0..1232u32).map(|n| n as u8));
+        let payload: Vec<u8> = (0..1232u32).map(|n| n as u8).collect();
         let mut whole = [
             &[2; 12][..],
             &[0x86, 0xdd, 0x60, 0, 0, 0, 4, 0xd8, 0, 64],
@@ -324,6 +332,7 @@ pub(super) mod tests {
         ]
         .concat();
         whole.extend([17, 0, 1, 4, 0, 0, 0, 0].iter().chain(&payload));
+
         let first = fragments(&whole, 1000);
         let mut parts = Parts::new();
         for fragment in first.iter().flat_map(|fragment| fragments(fragment, 600)) {
@@ -341,6 +350,7 @@ pub(super) mod tests {
                 (fragment[70..].to_vec(), number(64) & 1 != 0),
             );
         }
+
         assert_eq!((parts.len(), assemble(&parts)), (3, Some(payload)));
         assert_eq!(fragments(&whole[..1000], 600).len(), 0, "cut off");
         assert_eq!(fragments(&whole, 63).len(), 0, "no room for 8 bytes");

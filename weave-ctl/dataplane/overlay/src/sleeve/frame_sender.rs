@@ -2,7 +2,7 @@
 //! to its next hop, and fragments, rejects or drops frames that are too long (wire.md 6.8).
 //!
 //! Each worker has its own `FrameSender`, which looks up next hops in the current snapshot and
-//! fills the thread's send queue. It also writes frames to the TAP, and holds back frames whose
+//! fills the thread's send queue. It also writes frames to the TAP, and queues frames whose
 //! path is not open yet.
 
 use std::io::IoSlice;
@@ -26,11 +26,12 @@ use super::{FrameSource, NextHop, SleeveLimits, SleeveTransport, ecn};
 /// Why frames go to a next hop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeliveryKind {
-    /// They are one copy of a broadcast.
+    /// The frames are one copy of a broadcast.
     Flood,
-    /// It leads to their destination.
+    /// The next hop is on the route to the frames' destination.
     Unicast,
-    /// They announce an address, which does not keep an idle path open.
+    /// The frames announce an address. They do not count as traffic, so they do not keep an idle path
+    /// open.
     Announcement,
 }
 
@@ -56,8 +57,8 @@ fn handling(kind: IpKind, len: usize, limits: SleeveLimits, flooded: bool) -> Fr
         // containers may not accept a longer frame.
         IpKind::Ipv4 { .. } | IpKind::Ipv6 if flooded && !fits => FrameHandling::Fragment,
         IpKind::Ipv4 { df: true } => FrameHandling::ReportTooBig,
-        // Weave Net 2 sends oversized IPv6 packets without an ICMP error, and they get lost
-        // (wire.md 12.17).
+        // Report oversized IPv6 packets. Weave Net 2 sends them without an ICMP error, and they get
+        // lost (wire.md 12.17).
         IpKind::Ipv6 if !fits_in(IPV6_MIN_MTU) => FrameHandling::ReportTooBig,
         IpKind::Ipv4 { .. } | IpKind::Ipv6 if limits.fragmentation => {
             FrameHandling::SendFragmentable
@@ -96,8 +97,8 @@ fn resolve_sleeve<'a>(
         .sum();
     let is_traffic = match delivery {
         DeliveryKind::Unicast => true,
-        // Every host floods now and then. That must not make all relayed pairs of hosts start hole
-        // punching.
+        // Do not count floods over a relay as traffic. Every host floods now and then, and that would
+        // make all relayed pairs of hosts start hole punching.
         DeliveryKind::Flood => connection.state.transport != SleeveTransport::Relay,
         DeliveryKind::Announcement => false,
     };
@@ -195,8 +196,8 @@ impl FrameSender {
             }
         }
 
-        // New tables are published before the held frames are sent, so check the latest ones under
-        // the lock. Otherwise this frame could be left waiting for a path that is already open.
+        // `set_tables` publishes new tables before it sends the queued frames, so check the latest tables
+        // under the lock. Otherwise this frame could be left waiting for a path that is already open.
         let snapshot = reader.latest();
         if snapshot.tables.unicast.contains_key(&peers.dst) {
             drop(held);
@@ -214,7 +215,7 @@ impl FrameSender {
         }
     }
 
-    /// Sends the held frames whose peers have got a path.
+    /// Sends the queued frames of all peers that now have a path.
     pub(crate) fn send_queued(&mut self, snapshot: &SleeveSnapshot) {
         let mut held = self
             .context
@@ -254,7 +255,8 @@ impl FrameSender {
         }
 
         let group = multicast::group(frames.head()).map(ip_addr);
-        // A neighbour that passes floods on needs all of them.
+        // Only filter floods by the neighbour's scope if there is no shared spanning tree. On such a
+        // tree the neighbour passes floods on, so it needs all of them.
         let scopes = if snapshot.tables.shares_tree {
             None
         } else {
@@ -304,31 +306,9 @@ impl FrameSender {
         frames: &TapFrames<'_>,
         delivery: DeliveryKind,
     ) {
-        let class = ecn::class(frames.head()) & self.context.copied;
-        let resolved = match next_hop {
-            NextHop::Sleeve(id) => match snapshot.connections.get(&id) {
-                Some(connection) => resolve_sleeve(snapshot, connection, frames, delivery, class),
-                None => None,
-            },
-            NextHop::Vxlan { mtu, .. } => {
-                let id = |name| snapshot.tables.ids.get(&name).map(|id| u32::from(*id));
-                let Some((src, dst)) = id(peers.src).zip(id(peers.dst)) else {
-                    return self.context.counters.drop_no_short_id.count();
-                };
-
-                let limits = SleeveLimits {
-                    mtu,
-                    max_payload: u16::MAX,
-                    fragmentation: false,
-                };
-                Some((
-                    ResolvedNextHop::Vxlan(next_hop, dst << 12 | src, class),
-                    limits,
-                ))
-            }
-        };
-        let Some((resolved, limits)) = resolved else {
-            return self.context.counters.drop_no_route.count();
+        let Some((resolved, limits)) = self.resolve(snapshot, next_hop, peers, frames, delivery)
+        else {
+            return;
         };
 
         let kind = fragment::kind(frames.head());
@@ -363,6 +343,46 @@ impl FrameSender {
                         return;
                     }
                 }
+            }
+        }
+    }
+
+    /// Chooses how frames travel to a next hop, and returns the size limits of that path. Returns
+    /// `None`, and counts a drop, if the next hop cannot be used.
+    fn resolve<'a>(
+        &self,
+        snapshot: &'a SleeveSnapshot,
+        next_hop: NextHop,
+        peers: PeerPair,
+        frames: &TapFrames<'_>,
+        delivery: DeliveryKind,
+    ) -> Option<(ResolvedNextHop<'a>, SleeveLimits)> {
+        let class = ecn::class(frames.head()) & self.context.copied;
+
+        match next_hop {
+            NextHop::Sleeve(id) => {
+                let resolved = snapshot.connections.get(&id).and_then(|connection| {
+                    resolve_sleeve(snapshot, connection, frames, delivery, class)
+                });
+                if resolved.is_none() {
+                    self.context.counters.drop_no_route.count();
+                }
+                resolved
+            }
+            NextHop::Vxlan { mtu, .. } => {
+                let ids = &snapshot.tables.ids;
+                let (Some(&src), Some(&dst)) = (ids.get(&peers.src), ids.get(&peers.dst)) else {
+                    self.context.counters.drop_no_short_id.count();
+                    return None;
+                };
+
+                let vni = u32::from(dst) << 12 | u32::from(src);
+                let limits = SleeveLimits {
+                    mtu,
+                    max_payload: u16::MAX,
+                    fragmentation: false,
+                };
+                Some((ResolvedNextHop::Vxlan(next_hop, vni, class), limits))
             }
         }
     }

@@ -1,5 +1,8 @@
 //! ICMP errors for packets that are too big: ICMP "fragmentation needed" (wire.md 6.10) and ICMPv6
 //! "packet too big" (RFC 4443, wire.md 12.17).
+//!
+//! Sleeve sends such an error to a container whose packet does not fit the path, so that the
+//! container lowers its path MTU. `too_big` builds the complete reply frame.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -42,7 +45,8 @@ fn ipv4(frame: &[u8], mtu: u16) -> Option<Vec<u8>> {
     let src = Ipv4Addr::from_octets(*header.get(12..)?.first_chunk()?);
     let dst = Ipv4Addr::from_octets(*header.get(16..)?.first_chunk()?);
 
-    // Destination unreachable, source quench, redirect, time exceeded, parameter problem.
+    // Never answer an ICMP error: destination unreachable, source quench, redirect, time exceeded or
+    // parameter problem.
     let is_icmp_error =
         header[9] == 1 && matches!(packet.payload.first(), None | Some(3 | 4 | 5 | 11 | 12));
     let is_later_fragment = packet.fragment & 0x1fff != 0;
@@ -76,7 +80,7 @@ fn ipv4(frame: &[u8], mtu: u16) -> Option<Vec<u8>> {
 fn ipv6(packet: &[u8], mtu: u16) -> Option<Vec<u8>> {
     let header = packet.first_chunk::<IPV6_HEADER_LEN>()?;
     let length = usize::from(u16::from_be_bytes([header[4], header[5]]));
-    // Length 0 marks a packet too long for the field.
+    // A length of 0 means that the packet is too long for the field, so use the frame's length.
     let end = if length == 0 {
         packet.len()
     } else {
@@ -186,6 +190,7 @@ mod tests {
         for options in [0, 8] {
             let original = frame(options, 0x4000, &[7; 1480], 0);
             let answer = too_big(&original, 1438).unwrap();
+
             assert_eq!(answer[..14], [2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 2, 8, 0]);
             let ip = fragment::parse(&answer).unwrap();
             assert_eq!(
@@ -207,6 +212,7 @@ mod tests {
             frame[at..at + bytes.len()].copy_from_slice(bytes);
             too_big(&frame, 1400)
         };
+
         assert!(altered(23, &[1]).is_some(), "a ping is answered");
         for (at, bytes) in [
             (0, &[0xff; 6][..]),
@@ -224,6 +230,7 @@ mod tests {
         ] {
             assert_eq!(altered(at, bytes), None, "{at} {bytes:?}");
         }
+
         for kind in [3, 4, 5, 11, 12] {
             let mut error = frame(0, 0x4000, &[kind; 1480], 0);
             error[23] = 1;
@@ -235,6 +242,7 @@ mod tests {
     fn ipv6_errors_report_the_mtu() {
         let original = frame6(6, &[7; 1460]);
         let answer = too_big(&original, 1438).unwrap();
+
         assert_eq!(
             answer[..14],
             [2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 2, 0x86, 0xdd]
@@ -250,6 +258,7 @@ mod tests {
             checksum(&[&answer[22..54], &[4, 0xd8, 0, 0, 0, 58], &answer[54..]]),
             0
         );
+
         let small = too_big(&original, 600).unwrap();
         assert_eq!(
             small[58..62],
@@ -262,9 +271,11 @@ mod tests {
     fn ipv6_packets_without_icmp_error() {
         assert!(too_big(&frame6(6, &[7; 1240]), 600).is_none(), "1280 bytes");
         assert!(too_big(&frame6(6, &[7; 1241]), 600).is_some());
+
         let mut group = frame6(6, &[7; 1460]);
         group[38] = 0xff;
         assert_eq!(too_big(&group, 1400), None);
+
         let behind = |headers: &[u8]| {
             let mut payload = headers[1..].to_vec();
             payload.resize(1460, 0);

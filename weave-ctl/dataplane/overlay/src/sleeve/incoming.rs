@@ -38,7 +38,7 @@ const MESSAGE_BUFFER_LEN: usize = 64 << 10;
 /// Length of the buffer for one batch, in bytes.
 pub(crate) const RECEIVE_BUFFER_LEN: usize = MAX_MESSAGES * MESSAGE_BUFFER_LEN;
 
-/// State of the thread.
+/// State with which a worker thread handles received packets.
 pub(crate) struct IncomingHalf {
     sender: FrameSender,
     reader: SnapshotReader,
@@ -58,7 +58,7 @@ enum ArrivalPath {
     Udp(SocketAddr, u8),
     /// On the TCP stream of this peer.
     Stream(PeerName),
-    /// In fragments that name the source peer `src`, and that `relay` has handed over.
+    /// In fragments from the peer `src`, which arrived through the neighbour `relay`.
     Fragments { src: PeerName, relay: PeerName },
 }
 
@@ -112,8 +112,8 @@ impl IncomingHalf {
         }
     }
 
-    /// Receives and processes one batch. Receive errors refer to packets sent earlier and are
-    /// ignored.
+    /// Receives and processes one batch. A receive error is ignored, because it only reports the failure
+    /// of a packet that was sent earlier.
     pub(crate) fn process_batch(&mut self, socket: &FamilySocket, buffer: &mut [u8]) {
         let mut meta = [RecvMeta::default(); MAX_MESSAGES];
         let mut chunks = buffer.chunks_exact_mut(MESSAGE_BUFFER_LEN);
@@ -179,6 +179,7 @@ impl IncomingHalf {
         self.sender.flush();
     }
 
+    /// Authenticates and decrypts the packet at `range` of `buffer`, and handles each of its records.
     fn on_packet(
         &mut self,
         snapshot: &SleeveSnapshot,
@@ -196,18 +197,10 @@ impl IncomingHalf {
             return counters.drop_malformed.count();
         };
 
-        let connection = match self
-            .batch
-            .connection
-            .take()
-            .filter(|connection| connection.their_session_id() == name)
-        {
-            Some(connection) => connection,
-            None => match snapshot.by_peer.get(&name) {
-                Some(connection) => Arc::clone(connection),
-                None => return counters.drop_unknown_sender.count(),
-            },
+        let Some(connection) = self.take_connection(snapshot, name) else {
+            return self.sender.context.counters.drop_unknown_sender.count();
         };
+        let counters = &self.sender.context.counters;
 
         let (from, mark) = match arrival {
             ArrivalPath::Udp(from, mark) => (Some(from), mark),
@@ -225,11 +218,7 @@ impl IncomingHalf {
             Some(opener) => match opener.open(bytes) {
                 Ok(_) => SEALED_OVERHEAD,
                 Err(error) => {
-                    match error {
-                        OpenError::Short => counters.drop_malformed.count(),
-                        OpenError::Forged => counters.drop_forged.count(),
-                        OpenError::Replay => counters.drop_replay.count(),
-                    }
+                    self.count_open_error(error);
                     self.batch.connection = Some(connection);
                     return;
                 }
@@ -269,6 +258,32 @@ impl IncomingHalf {
         self.batch.connection = Some(connection);
     }
 
+    /// Returns the connection whose packets begin with `name`. If that is the connection of the previous
+    /// packet, it is taken out of the batch's cache instead of being looked up.
+    fn take_connection(
+        &mut self,
+        snapshot: &SleeveSnapshot,
+        name: PeerName,
+    ) -> Option<Arc<WorkerConnection>> {
+        self.batch
+            .connection
+            .take()
+            .filter(|connection| connection.their_session_id() == name)
+            .or_else(|| snapshot.by_peer.get(&name).cloned())
+    }
+
+    /// Counts a packet that could not be decrypted.
+    fn count_open_error(&self, error: OpenError) {
+        let counters = &self.sender.context.counters;
+        match error {
+            OpenError::Short => counters.drop_malformed.count(),
+            OpenError::Forged => counters.drop_forged.count(),
+            OpenError::Replay => counters.drop_replay.count(),
+        }
+    }
+
+    /// Handles one record of a packet. `trusted` is false for an unencrypted packet that has not come
+    /// from the neighbour's address.
     fn on_record(
         &mut self,
         snapshot: &SleeveSnapshot,
@@ -303,7 +318,8 @@ impl IncomingHalf {
         }
 
         if let Some((fragment, data)) = FragmentHeader::parse(frame) {
-            // The peer's own frames count once they are reassembled.
+            // Count only the fragments that are relayed. Frames from the neighbour to this host are
+            // counted after reassembly.
             if fragment.content == FragmentContent::Frames && !is_between_ends {
                 connection.peer.frames.count_received(1);
             }
@@ -327,27 +343,13 @@ impl IncomingHalf {
                 if !snapshot.tables.known.contains(&src) {
                     return counters.drop_unknown_peer.count();
                 }
-                // The leaf flag tells the fast path to deliver a broadcast here, but not to relay
-                // it.
-                let leaf = if on_tree(snapshot, connection, src) {
-                    0
-                } else if context.source == FrameSource::Ovs {
-                    OVS_LEAF_TAG
-                } else {
-                    LEAF_TAG
-                };
-                let tag = self.sender.tag(snapshot, src).map(|tag| tag | leaf);
+                let tag = self.source_tag(snapshot, connection, src);
                 self.batch.known = Some((src, tag));
                 tag
             }
         };
 
-        let flag = match context.source {
-            FrameSource::Bpf if is_relayed => RELAYED_TAG,
-            // Open vSwitch would pass on a frame for an unknown MAC address.
-            FrameSource::Ovs if snapshot.allowed.is_some() && !is_for_group(frame) => OVS_LEAF_TAG,
-            _ => 0,
-        };
+        let flag = self.frame_flag(snapshot, frame, is_relayed);
         let tag = tag.map(|tag| tag | flag);
 
         if dst == context.own_name {
@@ -357,8 +359,39 @@ impl IncomingHalf {
         }
     }
 
-    /// Adds a fragment to its packet, or relays it. Fragments stay on sleeve, as only its threads
-    /// can reassemble them.
+    /// Returns the VLAN tag that identifies the source peer `src` on the TAP. If `connection` is not on
+    /// that peer's broadcast tree, the tag gets the leaf flag, which tells the fast path to deliver a
+    /// broadcast locally without relaying it.
+    fn source_tag(
+        &self,
+        snapshot: &SleeveSnapshot,
+        connection: &WorkerConnection,
+        src: PeerName,
+    ) -> Option<u16> {
+        let leaf = if on_tree(snapshot, connection, src) {
+            0
+        } else if self.sender.context.source == FrameSource::Ovs {
+            OVS_LEAF_TAG
+        } else {
+            LEAF_TAG
+        };
+
+        self.sender.tag(snapshot, src).map(|tag| tag | leaf)
+    }
+
+    /// Returns the flag that this particular frame needs in its VLAN tag, or 0.
+    fn frame_flag(&self, snapshot: &SleeveSnapshot, frame: &[u8], is_relayed: bool) -> u16 {
+        match self.sender.context.source {
+            FrameSource::Bpf if is_relayed => RELAYED_TAG,
+            // Without the leaf flag, Open vSwitch would flood a unicast frame for an unknown MAC
+            // address to other peers.
+            FrameSource::Ovs if snapshot.allowed.is_some() && !is_for_group(frame) => OVS_LEAF_TAG,
+            _ => 0,
+        }
+    }
+
+    /// Adds a fragment to its packet, or relays it. Fragments are never relayed over the fast path,
+    /// because only sleeve's threads can reassemble them.
     fn on_fragment(
         &mut self,
         snapshot: &SleeveSnapshot,
@@ -368,7 +401,8 @@ impl IncomingHalf {
         data: &[u8],
     ) {
         let counters = &self.sender.context.counters;
-        // Probes are exempt, because they may arrive before the topology lists their sender.
+        // Drop fragments from unknown peers, except those of probes, which may arrive before the
+        // topology lists their sender.
         if fragment.content == FragmentContent::Frames
             && !snapshot.tables.known.contains(&peers.src)
         {
@@ -425,7 +459,8 @@ impl IncomingHalf {
             (SpecialFrame::Heartbeat { conn_uid }, SleeveRoute::Udp(from)) => {
                 PathEvent::Heartbeat { conn_uid, from }
             }
-            // Only probes and heartbeats contain a secret, and may come from a new address.
+            // Only probes and heartbeats contain a secret that proves their sender, so only they are
+            // accepted from a new address.
             _ if !trusted => return context.counters.drop_wrong_source.count(),
             (SpecialFrame::FragmentationTest, SleeveRoute::Udp(_)) => PathEvent::FragmentationTest,
             (SpecialFrame::MtuTest { mtu }, SleeveRoute::Udp(_)) => PathEvent::MtuTest { mtu },
@@ -472,7 +507,7 @@ impl IncomingHalf {
                 .connections
                 .get(id)
                 .is_some_and(|next| next.remote == connection.remote),
-            // The address alone does not tell neighbours apart, as several may share one.
+            // Several neighbours may share one address, so compare the whole next hop too.
             NextHop::Vxlan { remote, .. } => {
                 connection.state.remote.map(|from| from.ip()) == Some(remote.ip())
                     && snapshot.tables.unicast.get(&connection.remote) == Some(next_hop)
@@ -511,8 +546,8 @@ impl IncomingHalf {
             return context.counters.drop_bad_source_mac.count();
         }
 
-        // If the frame gets a VLAN tag, the fast path learns the source address instead. BPF also
-        // checks the frame.
+        // If the frame gets a VLAN tag, the fast path learns its source address, not this thread.
+        // The BPF programs also check the frame's addresses, so skip that check here.
         let is_left_to_bpf = tag.is_some() && context.source == FrameSource::Bpf;
         let allowed = if is_left_to_bpf {
             None
@@ -532,14 +567,15 @@ impl IncomingHalf {
                     checker.admit(packet, src, src != connection.remote)
                 });
 
-        // A flood that is not for this host may be for those behind it, which check it themselves.
+        // Only deliver admitted frames. A refused flood is still passed on below, because it may be
+        // meant for hosts further along the tree, which check it themselves.
         if let Some(authority) = authority {
             if (tag.is_none() || checked.is_some()) && !self.learn(src_mac, src, authority) {
                 return;
             }
-            let holder =
-                checked.and_then(|(_, packet)| self.local_holder(snapshot, &packet, dst_mac));
-            self.inject(snapshot, src, tag, holder, frame, buffer);
+            let new_dst =
+                checked.and_then(|(_, packet)| self.corrected_mac(snapshot, &packet, dst_mac));
+            self.inject(snapshot, src, tag, new_dst, frame, buffer);
         }
 
         let is_checked_unicast = snapshot.allowed.is_some() && dst_mac[0] & 1 == 0;
@@ -590,10 +626,10 @@ impl IncomingHalf {
         is_local
     }
 
-    /// Returns the MAC address of the container that has a packet's destination address, if the
-    /// packet is for a MAC address that is not on this host. The sender's neighbour cache may be
-    /// stale or poisoned.
-    fn local_holder(
+    /// Finds the right container for a packet whose destination MAC address is not on this host, which
+    /// happens if the sender's neighbour cache is stale or poisoned. Returns the MAC address of the local
+    /// container that has the packet's destination IP address.
+    fn corrected_mac(
         &mut self,
         snapshot: &SleeveSnapshot,
         packet: &Packet,
@@ -603,17 +639,18 @@ impl IncomingHalf {
         if self.is_local(dst_mac) {
             return None;
         }
-        let holder = snapshot.containers.get(&ip_addr(ip));
-        holder.copied().filter(|holder| *holder != dst_mac)
+        let new_dst = snapshot.containers.get(&ip_addr(ip));
+        new_dst.copied().filter(|new_dst| *new_dst != dst_mac)
     }
 
-    /// Writes a frame of the peer `src` to the TAP. `holder` replaces its destination MAC address.
+    /// Writes a frame from the peer `src` to the TAP. `new_dst`, if given, replaces its destination MAC
+    /// address.
     fn inject(
         &mut self,
         snapshot: &SleeveSnapshot,
         src: PeerName,
         tag: Option<u16>,
-        holder: Option<Mac>,
+        new_dst: Option<Mac>,
         frame: &[u8],
         buffer: &[u8],
     ) {
@@ -625,9 +662,9 @@ impl IncomingHalf {
             return;
         }
 
-        if let Some(holder) = holder {
+        if let Some(new_dst) = new_dst {
             self.sender.context.counters.readdressed.count();
-            let frame = [&holder, frame.get(holder.len()..).unwrap_or_default()].concat();
+            let frame = [&new_dst, frame.get(new_dst.len()..).unwrap_or_default()].concat();
             return write_single(&frame, 0, tag, &mut self.sender);
         }
 

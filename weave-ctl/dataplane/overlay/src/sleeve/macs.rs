@@ -1,5 +1,8 @@
 //! MAC address table for hosts without the BPF programs (wire.md 6.9). Shared by sleeve's worker
 //! threads.
+//!
+//! `SleeveMacTable` works like the table of a learning bridge: it records the peer at which each
+//! source address was last seen. It never lets another peer claim the address of a local container.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -18,8 +21,8 @@ const MAX_AGE: Duration = Duration::from_secs(MacEntry::MAX_AGE_S as u64);
 /// Minimum age of an entry's timestamp before a new frame updates the entry. Most frames thus take
 /// no write lock.
 const REFRESH: Duration = Duration::from_secs(MacEntry::REFRESH_S as u64);
-/// Number of parts with a lock of their own, so that threads which learn at the same time rarely
-/// wait for each other.
+/// Number of shards. Each has its own lock, so that threads which learn addresses at the same time
+/// rarely wait for each other.
 const SHARDS: usize = 16;
 
 /// Location of an address.
@@ -35,7 +38,8 @@ pub(crate) enum MacLocation {
 struct MacTableEntry {
     location: MacLocation,
     last_seen: Now,
-    /// See [`MacEntry::GRANTED`].
+    /// Whether the address was learnt from a host that used an IP address by grant; see
+    /// [`MacEntry::GRANTED`].
     is_granted: bool,
 }
 
@@ -124,7 +128,7 @@ impl SleeveMacTable {
         self.lookup(mac) == Some(MacLocation::Local)
     }
 
-    /// Removes addresses not seen for ten minutes. To be called about once a minute.
+    /// Removes addresses not seen for ten minutes. Call this about once a minute.
     pub(crate) fn sweep(&self, now: Now) {
         self.retain(|entry| now.saturating_sub(entry.last_seen) < MAX_AGE);
     }
@@ -219,7 +223,8 @@ impl SleeveMacTable {
         }
     }
 
-    /// A poisoned lock can be ignored: no operation leaves a map in an inconsistent state.
+    /// Locks the shard of an address for reading. A poisoned lock is ignored, because no operation leaves
+    /// a map in an inconsistent state.
     fn read(&self, mac: Mac) -> RwLockReadGuard<'_, Shard> {
         self.shard(mac)
             .read()
@@ -258,14 +263,17 @@ mod tests {
     fn a_moved_address_is_updated_at_once() {
         let macs = SleeveMacTable::default();
         assert_eq!(macs.lookup(MAC), None);
+
         assert_eq!(macs.learn_remote(MAC, peer(1), Unchecked, at(0)), Ok(None));
         assert_eq!(macs.lookup(MAC), Some(MacLocation::Peer(peer(1))));
+
         assert_eq!(
             macs.learn_local(MAC, at(1)),
             Some(MacLocation::Peer(peer(1)))
         );
         assert_eq!(macs.lookup(MAC), Some(MacLocation::Local));
         assert_eq!(macs.learn_local(MAC, at(2)), None);
+
         assert_eq!(
             macs.learn_remote(MAC, peer(2), Unchecked, at(3)),
             Ok(Some(MacLocation::Local))
@@ -279,17 +287,20 @@ mod tests {
         // The address was learnt before the container's interface was known.
         macs.learn_remote(MAC, peer(1), Unchecked, at(0)).unwrap();
         macs.set_container_macs([MAC].into());
+
         assert_eq!(
             macs.learn_remote(MAC, peer(1), Unchecked, at(1)),
             Err(SpoofedMac)
         );
         assert_eq!(macs.lookup(MAC), None);
+
         macs.learn_local(MAC, at(2));
         assert_eq!(
             macs.learn_remote(MAC, peer(1), Unchecked, at(3)),
             Err(SpoofedMac)
         );
         assert_eq!(macs.lookup(MAC), Some(MacLocation::Local));
+
         // The container is gone, and may have moved to another host.
         macs.set_container_macs(BTreeSet::new());
         assert_eq!(
@@ -308,9 +319,11 @@ mod tests {
             [(MAC, MacLocation::Local, at(0))],
             "the timestamp is updated once a minute"
         );
+
         macs.learn_local(MAC, at(60));
         macs.sweep(at(659));
         assert_eq!(macs.list(), [(MAC, MacLocation::Local, at(60))]);
+
         macs.sweep(at(660));
         assert_eq!(macs.lookup(MAC), None);
     }
@@ -321,6 +334,7 @@ mod tests {
         let other = [2, 0, 0, 0, 0, 2];
         macs.learn_remote(MAC, peer(1), Unchecked, at(0)).unwrap();
         macs.learn_remote(other, peer(2), Unchecked, at(0)).unwrap();
+
         macs.remove_peer(peer(1));
         assert_eq!(macs.list(), [(other, MacLocation::Peer(peer(2)), at(0))]);
     }
@@ -342,6 +356,7 @@ mod tests {
             macs.learn_remote([2, 0, a, b, c, d], peer(1), Unchecked, at(0))
                 .unwrap();
         }
+
         assert!(macs.list().len() <= MAX_MACS as usize);
         assert!(
             macs.learn_local([2, 0, 0, 0, 0, 0], at(1)).is_some(),

@@ -33,7 +33,7 @@
 //! data into packets that fit the path, in Weave Net's format, and passes up to 64 of them to the
 //! kernel at once (UDP_SEGMENT). The other host receives them at once (UDP_GRO) and combines them
 //! again. Threads look up routes in a snapshot that the main loop publishes, without a lock. After
-//! a packet they poll briefly, as long as that pays.
+//! a packet they busy-poll briefly, and back off if that keeps finding nothing.
 //!
 //! The state machines of [`weave_paths`] make all decisions that do not concern single packets.
 //!
@@ -106,7 +106,7 @@ pub enum FrameSource {
     /// The BPF programs. Each frame read from the TAP begins with a [`weave_common::SleevePrefix`]
     /// that names source and destination peer. In a broadcast the destination is this host, and the
     /// threads send the frame to those next hops of the origin's tree that are [`NextHop::Sleeve`];
-    /// the programs have served the others.
+    /// the programs have already sent it to the other next hops.
     ///
     /// Frames for containers are written to the TAP with an 802.1Q tag whose VLAN ID is the short
     /// ID of the source peer (no tag if the peer has no short ID). The programs remove the tag,

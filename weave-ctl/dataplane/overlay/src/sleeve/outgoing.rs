@@ -36,14 +36,14 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// Length of [`SleevePrefix`], in bytes.
 const PREFIX_LEN: usize = size_of::<SleevePrefix>();
 
-/// State of the thread.
+/// State with which a worker thread handles frames from the TAP.
 pub(crate) struct OutgoingHalf {
     tap: Arc<Tap>,
     sender: FrameSender,
     reader: SnapshotReader,
     macs: Arc<SleeveMacTable>,
     swept: Now,
-    /// `None` while the queue has no backlog.
+    /// Each container's usage in the current fairness round; `None` while the TAP's queue has no backlog.
     round: Option<FairnessRound>,
 }
 
@@ -137,7 +137,8 @@ impl OutgoingHalf {
         };
 
         let (_, src_mac) = macs(frames.head()).unwrap_or_default();
-        // With the source address zero, a container could forge this host's probes and fragments.
+        // Probes and fragments are marked by a zero source address, so a container must not use that.
+        // A multicast source address is invalid too.
         if src_mac == [0; 6] || src_mac[0] & 1 != 0 {
             return context.counters.drop_bad_source_mac.count();
         }
@@ -188,8 +189,8 @@ impl OutgoingHalf {
         }
     }
 
-    /// Sends frames of this host to the peer `by_mac`, or else to all. With host keys, their
-    /// destination address decides.
+    /// Sends frames from this host to the peer `by_mac`, or floods them if that is `None`. In a cluster
+    /// with host keys, the owner of the destination IP address takes precedence.
     fn send_checked(
         &mut self,
         snapshot: &SleeveSnapshot,
@@ -288,8 +289,8 @@ pub(crate) fn macs(frame: &[u8]) -> Option<([u8; 6], [u8; 6])> {
     Some((*dst, *rest.first_chunk()?))
 }
 
-/// Replaces the two VLAN tags in which Open vSwitch names the peers by a prefix, which has the same
-/// length.
+/// Replaces the two VLAN tags in which Open vSwitch names the peers with a `SleevePrefix`, which has
+/// the same length.
 fn tags_to_prefix(data: &mut [u8]) -> Option<SleevePrefix> {
     let head = data.first_chunk_mut::<{ 12 + PREFIX_LEN }>()?;
     let [.., 0x81, 0, dst_high, dst_low, 0x81, 0, src_high, src_low] = *head else {
@@ -334,6 +335,7 @@ mod tests {
                 data.splice(12..12, [0x81, 0, 0, 7]);
                 expected.splice(12..12, [0x81, 0, 0, 7]);
             }
+
             let prefix = SleevePrefix::read(&data).unwrap();
             assert_eq!(
                 prefix,
@@ -346,6 +348,7 @@ mod tests {
             );
             assert_eq!(without_prefix(&mut data).unwrap(), expected);
         }
+
         assert_eq!(SleevePrefix::read(&frame), None);
         for len in 0..24 {
             let mut data = [&SleevePrefix::MAGIC[..], &1u16.to_ne_bytes(), &[0; 20]].concat();

@@ -1,5 +1,9 @@
 //! Format of sleeve's UDP packets: peer names, frame records and special frames (wire.md 6.2 to
 //! 6.4). Decoding copies nothing.
+//!
+//! A packet begins with its sender's name, followed by records. Each `FrameRecord` carries one
+//! Ethernet frame with its source and destination peer. Special frames are sleeve's own control
+//! messages: heartbeats, probes and MTU tests.
 
 pub use weave_paths::sleeve::headers::*;
 use weave_types::name::PeerName;
@@ -8,7 +12,8 @@ use super::{SpecialFrame, probe};
 
 /// Length of the frame of a fragmentation test, in bytes.
 pub(crate) const FRAGMENTATION_TEST_LEN: usize = 60001;
-/// Length of the frame that provokes EMSGSIZE, in bytes.
+/// Length of the oversized frame that is sent to make the kernel report the path MTU with EMSGSIZE,
+/// in bytes.
 pub(crate) const MTU_PROVOCATION_LEN: usize = 60000;
 /// Length of the frame of a heartbeat, in bytes.
 pub(crate) const HEARTBEAT_LEN: usize = ETH_LEN + 8;
@@ -208,8 +213,7 @@ pub(crate) enum SleeveFrameKind {
     /// [`SpecialFrame::MtuProvocation`] has the format of an MTU test, and is treated as one if it
     /// arrives.
     Special(SpecialFrame),
-    /// Fragmentation test with bytes other than zero, or another malformed special frame: to be
-    /// dropped.
+    /// A malformed special frame, such as a fragmentation test with non-zero bytes. It is dropped.
     Damaged,
 }
 
@@ -266,6 +270,7 @@ mod tests {
         let mut packet = Vec::new();
         start(&mut packet, a, false);
         append_special(&mut packet, a, b, SpecialFrame::Heartbeat { conn_uid: UID });
+
         let expected = [
             [
                 2, 0, 0, 0, 0, 0xa, 2, 0, 0, 0, 0, 0xa, 2, 0, 0, 0, 0, 0xb, 0, 0x16,
@@ -291,6 +296,7 @@ mod tests {
         let overhead = |ipv6, sealed| SleeveHeaders { ipv6, sealed }.mtu_overhead();
         assert_eq!((overhead(false, false), overhead(false, true)), (62, 86));
         assert_eq!((overhead(true, false), overhead(true, true)), (82, 106));
+
         for sealed in [false, true] {
             let mut packet = vec![1; 3];
             start(&mut packet, name(1), sealed);
@@ -308,9 +314,11 @@ mod tests {
             dst: b,
             frame: &frame,
         };
+
         let mut packet = Vec::new();
         append_record(&mut packet, a, b, &frame).unwrap();
         append_record(&mut packet, a, b, &frame).unwrap();
+
         assert_eq!(decoded(&packet), [Ok(good), Ok(good)]);
         for cut in [1, 20] {
             let got = 20 - cut;
@@ -321,11 +329,13 @@ mod tests {
                 "{cut}"
             );
         }
+
         packet.truncate(34 + 13);
         assert_eq!(
             decoded(&packet),
             [Ok(good), Err(DecodeError::TrailingGarbage(13))]
         );
+
         assert_eq!(
             DecodeError::TooShort {
                 expected: 20,
@@ -334,6 +344,7 @@ mod tests {
             .to_string(),
             "too short; expected frame of length 20, got 3"
         );
+
         for without_name in [&[1, 2, 3, 4, 5][..], &[0; 40]] {
             assert_eq!(split(without_name), Err(DecodeError::NoName));
         }
@@ -347,11 +358,13 @@ mod tests {
         packet.extend_from_slice(&[0, 1, 9]);
         append_record(&mut packet, a, b, &[7; 13]).unwrap();
         append_record(&mut packet, a, b, &[8; 14]).unwrap();
+
         let left: Vec<_> = decoded(&packet)
             .into_iter()
             .map(|r| r.unwrap().frame)
             .collect();
         assert_eq!(left, [&[8; 14]]);
+
         assert_eq!(
             append_record(&mut packet, a, b, &vec![0; 65536]),
             Err(FrameTooLong(65536))
@@ -367,6 +380,7 @@ mod tests {
                 .map(|record| kind(record.frame))
                 .unwrap()
         };
+
         for special in [
             SpecialFrame::FragmentationTest,
             SpecialFrame::MtuTest { mtu: 552 },
@@ -374,16 +388,20 @@ mod tests {
         ] {
             assert_eq!(sent(special), SleeveFrameKind::Special(special));
         }
+
         assert_eq!(
             sent(SpecialFrame::MtuProvocation),
             SleeveFrameKind::Special(SpecialFrame::MtuTest { mtu: 59986 })
         );
+
         let mut test = vec![0; FRAGMENTATION_TEST_LEN];
         test[60000] = 1;
         assert_eq!(kind(&test), SleeveFrameKind::Damaged);
+
         let mut data = vec![0; HEARTBEAT_LEN];
         data[13] = 1;
         assert_eq!(kind(&data), SleeveFrameKind::Data);
+
         assert!(
             special_df(SpecialFrame::MtuProvocation)
                 && !special_df(SpecialFrame::FragmentationTest)

@@ -15,9 +15,9 @@ use crate::traffic::tally::{Tallies, Tally};
 pub struct SleevePeer {
     /// Packets that wait for the TCP stream.
     pub stream: StreamQueue,
-    /// Packets of all kinds, for the report.
+    /// Counts packets of all kinds, for the status report.
     pub(crate) traffic: TrafficCounters,
-    /// Frames other than probes, for the sampler.
+    /// Counts frames other than probes, for the traffic sampler.
     pub(crate) frames: Arc<Tally>,
 }
 

@@ -1,4 +1,7 @@
-//! Probes between weave peers: their bytes, and their transmission on each route (wire.md 14.7).
+//! Probes, with which weave peers test each path between them (wire.md 14.7).
+//!
+//! `encode` and `decode` convert a probe to and from its frame. `ProbePacket` sends it over UDP, over
+//! the peer's TCP stream, or through a relay.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -109,8 +112,8 @@ impl<'a> ProbePacket<'a> {
             return Err(io::ErrorKind::Unsupported.into());
         }
 
-        // Frames on a fast route would push a probe on a slow one out of the replay window. Probes
-        // therefore take the numbers of packets without DF, of which weave peers send few.
+        // Number probes in the sequence for packets without DF, which weave peers rarely send. In the
+        // other sequence, frames on a fast route would push a slow probe out of the replay window.
         let bytes =
             connection.special_packet(context.own_name, SpecialFrame::Probe(probe), Df::Clear)?;
         if bytes.len() > usize::from(packet::MAX_PAYLOAD) {
@@ -125,8 +128,8 @@ impl<'a> ProbePacket<'a> {
         })
     }
 
-    /// Sends the packet with DF. If the kernel thinks it too long, that is reported as an event,
-    /// and is not an error.
+    /// Sends the packet over UDP with DF set. If it exceeds the path MTU known to the kernel, this
+    /// reports `PathEvent::TooBig` instead of returning an error.
     pub(crate) fn send_udp(
         &self,
         to: SocketAddr,
@@ -166,7 +169,7 @@ impl<'a> ProbePacket<'a> {
         Ok(())
     }
 
-    /// Sends the packet in fragments, as frames of the session `next`.
+    /// Sends the packet through a relay, as fragments on the connection `next`.
     pub(crate) fn send_through(&self, next: &Arc<WorkerConnection>) -> io::Result<()> {
         if !self.connection.sealed() {
             return Err(io::ErrorKind::Unsupported.into());
@@ -205,6 +208,7 @@ mod tests {
             tunnels: 5,
             observed: Some(SocketAddr::from(([192, 0, 2, 1], 6783))),
         };
+
         let expected = weave_testkit::unhex("83050123456700000000000089abcdefc00002011a7f");
         assert_eq!(encode(reply), expected);
     }
@@ -216,9 +220,11 @@ mod tests {
                 observed: observed.parse().ok(),
                 ..Probe::default()
             };
+
             let mut frame = encode(probe);
             assert_eq!(frame.len(), len);
             assert_eq!(decode(&frame[..len - 1]), None);
+
             frame.resize(1414, 0);
             assert_eq!(
                 kind(&frame),

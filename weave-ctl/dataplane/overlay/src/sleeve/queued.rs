@@ -1,7 +1,7 @@
-//! Frames that wait for the path to their peer (wire.md 14.9). No I/O.
+//! Queue of the frames that wait until the path to their peer is open (wire.md 14.9). No I/O.
 //!
-//! Invariant: the bytes of all frames are bounded, and so are the shares of one container, and of
-//! its frames for one peer.
+//! Three limits apply: on the total size of all frames, on the share of one container, and on what
+//! one container has queued for one peer.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -12,18 +12,18 @@ use weave_types::name::PeerName;
 use super::macs::Mac;
 use super::outgoing::macs;
 
-/// Time after which a frame is dropped. Its sender has repeated it by then, or given up.
+/// Time after which a waiting frame is dropped. By then its sender has retransmitted it or given up.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of one container's frames for one peer, in bytes: about a socket's default send
 /// buffer.
 const MAX_PEER_BYTES: usize = 256 << 10;
-/// Maximum size of all frames, in bytes. A container gets more room only while more is free than it
-/// has.
+/// Maximum size of all frames, in bytes. A container may only queue another frame while it uses less
+/// than what is still free.
 const MAX_BYTES: usize = 8 << 20;
-/// Size that a frame counts for beyond its length, in bytes.
+/// Number of bytes added to each frame's length, to account for bookkeeping.
 const FRAME_OVERHEAD: usize = 64;
-/// Interval at which the demand for a peer is reported again, as the daemon drops reports when it
-/// is busy.
+/// Interval at which the request to open a path is repeated, because the daemon drops such requests
+/// when it is busy.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Frame that waits.
@@ -85,7 +85,8 @@ pub(crate) struct QueuedFrames {
 }
 
 impl QueuedFrames {
-    /// Notes a frame for a peer, and returns whether the daemon has to be told.
+    /// Records that a frame needs the path to `dst`. Returns whether the daemon should be asked to open
+    /// it, which happens at most once per `REPORT_INTERVAL`.
     pub(crate) fn count_demand(&mut self, now: Now, dst: PeerName) -> bool {
         let queue = self.queues.entry(dst).or_default();
         if now < queue.report_at {
@@ -135,8 +136,8 @@ impl QueuedFrames {
         count
     }
 
-    /// Removes the frames of the peers that no longer wait, and returns them in order, each with
-    /// its peer.
+    /// Removes the frames of all peers that now have a path, and returns them in order, each with its
+    /// peer.
     pub(crate) fn take(
         &mut self,
         has_path: impl Fn(PeerName) -> bool,
@@ -172,11 +173,14 @@ mod tests {
     #[test]
     fn no_peer_takes_all_room_and_old_frames_give_theirs_back() {
         let mut held = QueuedFrames::default();
-        let counts = Vec::from_iter((2..20).map(|dst| fill(&mut held, Now::ZERO, dst)));
+
+        let counts: Vec<_> = (2..20).map(|dst| fill(&mut held, Now::ZERO, dst)).collect();
         assert_eq!(counts[..16], [256; 16]);
         assert_eq!(counts[16..], [0; 2]);
+
         assert_eq!(held.take(|dst| dst == name(2)).len(), 256);
         assert_eq!(fill(&mut held, TIMEOUT / 2, 20), 256);
+
         assert_eq!(held.expire(TIMEOUT), 15 * 256);
         assert_eq!(held.expire(2 * TIMEOUT), 256);
         assert!(held.queues.is_empty());
@@ -190,6 +194,7 @@ mod tests {
         for dst in 2..100 {
             fill(&mut held, Now::ZERO, dst);
         }
+
         for dst in [2, 100] {
             assert!(held.push(Now::ZERO, name(1), name(dst), vec![2; 1500]));
         }

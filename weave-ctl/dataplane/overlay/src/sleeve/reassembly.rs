@@ -21,15 +21,16 @@ const MAX_INCOMPLETE: usize = 32;
 /// form a loop.
 pub(crate) const HOP_LIMIT: u8 = 32;
 
-/// Content of a fragmented packet. Relays cannot read it, but must not count probes as traffic.
+/// What a fragmented packet contains. Relays cannot decrypt it, but need to know, because they must
+/// not count probes as traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FragmentContent {
     Frames = 0,
     Probe = 1,
 }
 
-/// Header of a fragment. It takes the place of an Ethernet header, with the source address zero
-/// that no container may use.
+/// Header of a fragment. It takes the place of an Ethernet header, and has zeros where the source
+/// address would be. No container may use that address, so none can forge a fragment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FragmentHeader {
     pub(crate) content: FragmentContent,
@@ -96,8 +97,13 @@ impl FragmentHeader {
 #[derive(Default)]
 pub(crate) struct Reassembler(VecDeque<(PacketId, Vec<u8>)>);
 
-/// Source peer, content and ID of a packet.
-type PacketId = (PeerName, FragmentContent, u16);
+/// Identifies the packet to which a fragment belongs.
+#[derive(PartialEq, Eq)]
+struct PacketId {
+    src: PeerName,
+    content: FragmentContent,
+    id: u16,
+}
 
 impl Reassembler {
     /// Adds a fragment from the peer `src`, and returns the packet if that is complete.
@@ -107,7 +113,11 @@ impl Reassembler {
         fragment: FragmentHeader,
         data: &[u8],
     ) -> Option<Vec<u8>> {
-        let id = (src, fragment.content, fragment.id);
+        let id = PacketId {
+            src,
+            content: fragment.content,
+            id: fragment.id,
+        };
         let earlier = self
             .0
             .iter()
@@ -115,7 +125,7 @@ impl Reassembler {
             .and_then(|at| self.0.remove(at));
         let mut packet = earlier.map(|(.., packet)| packet).unwrap_or_default();
 
-        // IDs repeat, so the rest of an earlier packet may still wait.
+        // IDs are reused, so a first fragment discards what is left of an earlier packet with this ID.
         if fragment.offset == 0 {
             packet.clear();
         }

@@ -34,7 +34,7 @@ pub(crate) enum OpenError {
     /// The packet was not encrypted with the connection's key, or was modified.
     #[error("UDP packet decryption failed")]
     Forged,
-    /// The packet was received before, or is too old to tell. To be dropped silently.
+    /// The packet was received before, or is too old to tell. It is dropped silently.
     #[error("UDP packet replayed")]
     Replay,
 }
@@ -150,8 +150,7 @@ impl Opener {
 
 /// Number of packet numbers remembered below the highest one. Weave Net 2 remembers a million or
 /// more, but the sender cannot notice the difference (wire.md 12.23). At a million packets per
-/// second, a packet may still be overtaken for 16 ms, and by all packets in the queues of the
-/// worker threads.
+/// second, this tolerates 16 ms of reordering, and covers all packets in the worker threads' queues.
 const WINDOW: u64 = 16384;
 
 /// Accepted packet numbers: one bit for each of the last [`WINDOW`] numbers, in a ring.
@@ -185,7 +184,8 @@ impl ReplayWindow {
         true
     }
 
-    /// Clears the bits of the numbers from `next` to `next + skipped`, which replace old ones.
+    /// Clears the bits for the numbers from `next` to `next + skipped`, because their places in the ring
+    /// still describe older numbers.
     fn forget(&mut self, skipped: u64) {
         if skipped >= WINDOW {
             return self.seen.fill(0);
@@ -259,6 +259,7 @@ mod tests {
     fn packets_match_the_test_vectors_of_the_specification() {
         let outbound = Sealer::new(&session(true));
         let inbound = Sealer::new(&session(false));
+
         for (sealer, df, expected) in [
             (
                 &outbound,
@@ -287,11 +288,13 @@ mod tests {
     fn a_packet_is_accepted_once() {
         let sealer = Sealer::new(&session(true));
         let opener = Opener::new(&session(false));
+
         for df in [Df::Set, Df::Clear, Df::Set] {
             let packet = sealed(&sealer, df);
             let records = &heartbeat()[SEALED_OVERHEAD..];
             assert_eq!(opener.open(&mut packet.clone()).unwrap(), records);
             assert_eq!(opener.open(&mut packet.clone()), Err(OpenError::Replay));
+
             let own = Opener::new(&session(true)).open(&mut packet.clone()).err();
             assert_eq!(
                 own,
@@ -306,6 +309,7 @@ mod tests {
         let sealer = Sealer::new(&session(true));
         let opener = Opener::new(&session(false));
         let good = sealed(&sealer, Df::Set);
+
         for at in NAME_LEN..good.len() {
             let mut forged = good.clone();
             forged[at] ^= 1 << (at % 8);
@@ -317,11 +321,13 @@ mod tests {
             );
             assert_eq!(forged, before);
         }
+
         // If the forged number were accepted, the good packet would be too old.
         let mut ahead = good.clone();
         ahead[NAME_LEN..NAME_LEN + NUMBER_LEN].copy_from_slice(&(DF | 1 << 40).to_be_bytes());
         assert_eq!(opener.open(&mut ahead), Err(OpenError::Forged));
         assert!(opener.open(&mut good.clone()).is_ok());
+
         for len in 0..SEALED_OVERHEAD {
             assert_eq!(
                 opener.open(&mut good[..len].to_vec()),
@@ -338,6 +344,7 @@ mod tests {
     fn no_packet_is_encrypted_after_the_last_number() {
         let sealer = Sealer::new(&session(true));
         sealer.next[1].store(DF - 1, Ordering::Relaxed);
+
         assert_eq!(
             sealed(&sealer, Df::Set)[NAME_LEN..NAME_LEN + NUMBER_LEN],
             [0xff; NUMBER_LEN]
@@ -348,6 +355,7 @@ mod tests {
                 Err(SealError::Exhausted)
             );
         }
+
         assert!(
             sealer.seal(Df::Clear, &mut heartbeat()).is_ok(),
             "packets without DF have their own numbers"
@@ -358,6 +366,7 @@ mod tests {
     fn threads_never_use_the_same_number() {
         let sealer = Sealer::new(&session(true));
         let opener = Opener::new(&session(false));
+
         let accepted: usize = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..4)
                 .map(|_| {
@@ -377,6 +386,7 @@ mod tests {
                 .map(|thread| thread.join().unwrap())
                 .sum()
         });
+
         assert_eq!(accepted, 2000);
     }
 
@@ -388,6 +398,7 @@ mod tests {
         assert!(!window.accept(top - WINDOW));
         assert!(window.accept(top - WINDOW + 1));
         assert!(!window.accept(top - WINDOW + 1));
+
         assert!(window.accept(DF - 1), "the highest number");
         assert!(!window.accept(DF - 1));
         assert!(!window.accept(top));

@@ -9,7 +9,7 @@ use super::packet::ETH_LEN;
 
 /// Length of the header in front of each frame on the TAP (`struct virtio_net_hdr`), in bytes.
 pub(crate) const VNET_HEADER_LEN: usize = 10;
-/// Flag of [`VnetHeader`]: the checksum field at `csum_start + csum_offset` holds the sum of the
+/// Flag of [`VnetHeader`]: the checksum field at `csum_start + csum_offset` contains the sum of the
 /// pseudo header only.
 pub(crate) const NEEDS_CSUM: u8 = 1;
 /// Flag of [`VnetHeader`]: the checksum has been verified.
@@ -196,7 +196,7 @@ impl<'a> TapFrames<'a> {
                     out.copy_from_slice(self.frame);
                 }
             }
-            // `new` has checked the lengths.
+            // `TapFrames::new` has checked the lengths, so this cannot fail.
             Some(segmentation) => {
                 let _ = segmentation.write(self.frame, index, out);
             }

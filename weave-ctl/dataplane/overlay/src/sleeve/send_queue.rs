@@ -26,7 +26,7 @@ use super::{NextHop, PathEvent, SleeveTransport};
 const MAX_FRAMES: u32 = 100;
 /// Maximum number of packet builders, one for each neighbour and path. Each has a buffer of 64 KB.
 const MAX_BUILDERS: usize = 32;
-/// Minimum number of bytes for which a fragment is begun in the rest of a packet.
+/// A fragment is only added to a partly filled packet if at least this many bytes of it fit.
 const MIN_FRAGMENT: usize = 32;
 
 /// Source and destination peer of a frame.
@@ -42,7 +42,7 @@ pub(crate) struct PeerPair {
 pub(crate) enum ResolvedNextHop<'a> {
     /// Sleeve packets on this connection, with this traffic class.
     Sleeve(&'a Arc<WorkerConnection>, u8),
-    /// Packets of the first connection, in fragments on the second.
+    /// Packets that are encrypted for the first connection, and sent as fragments over the second.
     Fragments(&'a Arc<WorkerConnection>, &'a Arc<WorkerConnection>),
     /// VXLAN packets with this VNI and traffic class.
     Vxlan(NextHop, u32, u8),
@@ -54,8 +54,8 @@ pub(crate) struct SendQueue {
     builders: Vec<PacketBuilder>,
     spare: Vec<Vec<u8>>,
     vxlan: super::vxlan::VxlanOut,
-    /// Connections of the packet in `whole`, as in [`ResolvedNextHop::Fragments`]. It is cut up
-    /// once its frame has been written.
+    /// Set while `whole` contains a packet that still has to be fragmented, with the two connections of
+    /// [`ResolvedNextHop::Fragments`]. Fragmenting waits until the caller has written the frame.
     uncut: Option<(Arc<WorkerConnection>, Arc<WorkerConnection>)>,
     whole: Vec<u8>,
 }
@@ -180,7 +180,7 @@ impl SendQueue {
         content: FragmentContent,
         packet: &[u8],
     ) {
-        // The end of the packet number tells packets apart.
+        // Use the last two bytes of the packet number as the fragment ID.
         let Some(&[.., high, low]) = packet.first_chunk::<{ NAME_LEN + NUMBER_LEN }>() else {
             return;
         };
@@ -196,8 +196,8 @@ impl SendQueue {
         self.push_fragments(next, PeerPair { src, dst }, fragment, packet);
     }
 
-    /// Queues data that begin at `fragment`. They are cut so that they fill packets, of which one
-    /// system call then sends many.
+    /// Queues `data` as fragments, starting at the offset in `fragment`. The fragments are sized to fill
+    /// whole packets, so that one system call can send many of them.
     pub(crate) fn push_fragments(
         &mut self,
         next: &Arc<WorkerConnection>,
@@ -210,15 +210,11 @@ impl SendQueue {
                 .builder(next, Df::Set)
                 .and_then(|index| self.builders.get(index))
         {
-            let room = |used: usize| {
-                usize::from(next.limits().max_payload)
-                    .saturating_sub(used + RECORD_HEADER_LEN + ETH_LEN)
-            };
-            let rest = room(builder.buffer.len() - builder.start);
+            let rest = fragment_room(next, builder.buffer.len() - builder.start);
             let room = if builder.frames > 0 && rest >= MIN_FRAGMENT {
                 rest
             } else {
-                room(packet_overhead(next.sealed())).max(MIN_FRAGMENT)
+                fragment_room(next, packet_overhead(next.sealed())).max(MIN_FRAGMENT)
             };
 
             let (now, later) = data.split_at(room.min(data.len()));
@@ -317,8 +313,8 @@ impl SendQueue {
             .iter()
             .filter_map(|builder| builder.message())
             .collect();
-        // All connections have an address, or there would be no builder. Should one be missing,
-        // each message is sent separately.
+        // A builder is only created for a connection with an address, so this should not happen. If
+        // it does, leave the messages to be sent separately.
         if messages.len() != ready.len() {
             return;
         }
@@ -467,6 +463,12 @@ impl PacketBuilder {
     }
 }
 
+/// Returns how many bytes of a fragment fit into a packet on `connection` that has `used` bytes
+/// already.
+fn fragment_room(connection: &WorkerConnection, used: usize) -> usize {
+    usize::from(connection.limits().max_payload).saturating_sub(used + RECORD_HEADER_LEN + ETH_LEN)
+}
+
 /// Sends packets of `segment` bytes each to a neighbour. The last packet may be shorter.
 fn transmit(
     context: &ThreadContext,
@@ -530,7 +532,7 @@ fn transmit(
                 context.counters.sent_batches.count();
                 context.counters.sent_packets.count();
             }
-            // The remaining packets are dropped too: all but the last have the same length.
+            // Drop the remaining packets too, because all but the last are just as long.
             Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {
                 return on_send_error(context, connection, df, &error, count - done as u64);
             }
@@ -558,8 +560,8 @@ fn on_send_error(
     }
 }
 
-/// Reports, at most once a second, if the kernel believes that packets of the size in use are too
-/// long. Sending does not fail because of ICMP errors, so nothing else would show them.
+/// Checks at most once a second whether the kernel's path MTU has fallen below the packet size in
+/// use, and reports that. ICMP errors do not make sending fail, so they would otherwise go unnoticed.
 fn watch_path_mtu(context: &ThreadContext, connection: &WorkerConnection) {
     let second = context.now().as_secs();
     let checked = &connection.shared.mtu_checked;
@@ -585,7 +587,7 @@ fn watch_path_mtu(context: &ThreadContext, connection: &WorkerConnection) {
         sealed: connection.sealed(),
     };
     let max_payload = connection.limits().max_payload;
-    // Until the first MTU search, the limit is `MAX_PAYLOAD`, and no size is in use.
+    // The limit stays at `MAX_PAYLOAD` until the first MTU search, so report nothing before that.
     if path_mtu.saturating_sub(headers.ip_udp()) < max_payload && max_payload < MAX_PAYLOAD {
         (context.events)(connection.id, PathEvent::MtuHint { path_mtu });
     }

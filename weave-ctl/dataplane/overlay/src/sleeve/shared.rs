@@ -43,7 +43,7 @@ pub(crate) struct ThreadContext {
     pub(crate) own_name: PeerName,
     /// Source of the forwarding decisions.
     pub(crate) source: FrameSource,
-    /// Bits of a frame's traffic class that its packet gets.
+    /// Mask of the traffic class bits that are copied from a frame to its outer packet.
     pub(crate) copied: u8,
     /// Sockets of the worker.
     pub(crate) sockets: Arc<WorkerSockets>,
@@ -51,12 +51,12 @@ pub(crate) struct ThreadContext {
     pub(crate) counters: Arc<ThreadCounters>,
     /// Events for the daemon's event loop.
     pub(crate) events: OnPathEvent,
-    /// Gets each datagram before sleeve does.
+    /// Callback that sees each received datagram before sleeve does.
     pub(crate) divert: Arc<OnceLock<Divert>>,
     pub(crate) on_demand: Arc<OnceLock<OnDemand>>,
     /// Frames of all threads that wait for a path.
     pub(crate) queued: Arc<Mutex<QueuedFrames>>,
-    /// Refusals of all threads.
+    /// The last address that each host has used without permission. Shared by all threads.
     pub(crate) refusals: Arc<AddressRefusals>,
     /// Start time of the engine.
     pub(crate) start: Instant,

@@ -29,7 +29,7 @@ use super::{
 pub(crate) enum ReportOrigin {
     /// The neighbour, as far as this host can tell.
     Neighbour,
-    /// Possibly somebody else.
+    /// A sender that could not be verified, and may not be the neighbour.
     Unauthenticated,
 }
 
@@ -39,11 +39,12 @@ pub(crate) struct WorkerConnection {
     pub(crate) id: SessionId,
     /// Name of the neighbour.
     pub remote: PeerName,
-    /// See [`SleeveConnection::session_ids`].
+    /// The identifiers with which packets of this session begin, ours first; see
+    /// [`SleeveConnection::session_ids`].
     pub(crate) session_ids: Option<(PeerName, PeerName)>,
     /// Unencrypted data is accepted from the neighbour's own address only.
     pub(crate) strict_source: bool,
-    /// The neighbour passes marks of congestion on to the frames.
+    /// Whether the neighbour copies ECN congestion marks from received packets to their frames.
     pub(crate) ecn: bool,
     /// Addresses and limits, which may change.
     pub(crate) state: PathState,
@@ -121,13 +122,13 @@ impl WorkerConnection {
         self.shared.sealer.is_some()
     }
 
-    /// Returns whether the peer knows probes, which Weave Net does not.
+    /// Returns whether the peer understands probes. Weave Net does not.
     pub(crate) fn has_probes(&self) -> bool {
         self.session_ids.is_some() || self.strict_source
     }
 
-    /// Returns a packet with one special frame. `sequence` selects the packet numbers of
-    /// encryption.
+    /// Returns a packet with one special frame. If the connection is encrypted, `sequence` selects which
+    /// of its two sequences of packet numbers is used.
     pub(crate) fn special_packet(
         &self,
         own_name: PeerName,
@@ -180,11 +181,12 @@ impl WorkerConnection {
 pub(crate) struct SleeveSnapshot {
     /// All sessions.
     pub(crate) connections: BTreeMap<SessionId, Arc<WorkerConnection>>,
-    /// Connection on which the packets with each name or session ID are received: the newest.
+    /// The newest connection for each peer name or session ID. It receives the packets that begin with
+    /// that identifier.
     pub(crate) by_peer: BTreeMap<PeerName, Arc<WorkerConnection>>,
     /// Forwarding tables.
     pub(crate) tables: Arc<SleeveTables>,
-    /// Multicast groups that each neighbour needs. Those that are not listed need all.
+    /// Multicast groups that each neighbour needs. A neighbour that is not listed gets all groups.
     pub(crate) groups: Arc<BTreeMap<PeerName, BTreeSet<IpAddr>>>,
     /// Addresses that each host may use; `None` without host keys.
     pub(crate) allowed: Option<Arc<AllowedAddresses>>,
@@ -196,7 +198,8 @@ impl SleeveSnapshot {
     /// Returns the connection to the neighbour that gets the fragments for a peer.
     pub(crate) fn relay(&self, peer: PeerName) -> Option<&Arc<WorkerConnection>> {
         let next = self.connections.get(self.tables.relays.get(&peer)?)?;
-        // The tables may lag behind an update of the session.
+        // The tables may be older than the session's state, so check that the relay has not become a
+        // relayed peer itself.
         (next.state.transport != SleeveTransport::Relay).then_some(next)
     }
 

@@ -26,8 +26,8 @@ use weave_sockets::{SocketClaim, SocketKey};
 pub(crate) const MAX_SEGMENTS: usize = 64;
 /// Maximum number of messages in one system call.
 pub(crate) const MAX_MESSAGES: usize = 32;
-/// Size of the kernel's send and receive buffers of each socket, in bytes: some milliseconds at 10
-/// Gb/s.
+/// Size of each socket's send and receive buffer, in bytes. That is enough for a few milliseconds at
+/// 10 Gb/s.
 const SOCKET_BUFFER_SIZE: usize = 4 << 20;
 
 /// UDP socket for one address family.
@@ -73,8 +73,8 @@ enum SocketPurpose {
 }
 
 impl DualSocket {
-    /// Opens one of several pairs of sockets on the same port, for all addresses or for `host`
-    /// only. `df`: packets are never fragmented.
+    /// Opens pair number `index` of the sockets that share `port`. They listen on `host`, or on all
+    /// addresses if that is `None`. With `Df::Set`, their packets are never fragmented.
     pub(crate) fn shared(
         host: Option<IpAddr>,
         port: u16,
@@ -90,7 +90,7 @@ impl DualSocket {
     }
 
     fn open(host: Option<IpAddr>, port: u16, purpose: SocketPurpose) -> io::Result<Self> {
-        // `::` includes IPv4.
+        // Treat `::` like no address at all, so that it includes IPv4.
         let host = host.filter(|host| *host != Ipv6Addr::UNSPECIFIED);
         let open = |any: IpAddr| {
             let address = host.unwrap_or(any);
@@ -101,7 +101,7 @@ impl DualSocket {
 
         let ipv4 = open(Ipv4Addr::UNSPECIFIED.into())?;
         let ipv6 = match open(Ipv6Addr::UNSPECIFIED.into()) {
-            // This host has no IPv6.
+            // Tolerate a host without IPv6, but not a port that is in use.
             Err(error) if ipv4.is_some() && error.raw_os_error() != Some(libc::EADDRINUSE) => None,
             opened => opened?,
         };
@@ -126,7 +126,8 @@ impl DualSocket {
         self.gso.store(false, Ordering::Relaxed);
     }
 
-    /// Sends one packet from `local` and with this TTL. The kernel chooses what is `None`.
+    /// Sends one packet from the address `local` with the given TTL. The kernel chooses either value if
+    /// it is `None`.
     pub(crate) fn send_with_ttl(
         &self,
         packet: &[u8],
@@ -223,7 +224,7 @@ impl FamilySocket {
         })?;
         let state = UdpSocketState::new((&socket).into())?;
 
-        // `UdpSocketState::new` has set these options to other values.
+        // `UdpSocketState::new` changes the DF and timestamp options, so set them afterwards.
         sockopt::set_df(&socket, address.ip(), df == Df::Set)?;
         let _ = set(&socket, libc::SOL_SOCKET, libc::SO_TIMESTAMPNS, 0);
 
@@ -296,7 +297,7 @@ struct ControlMessages {
     pktinfo: [u8; 24],
 }
 
-// The layout of `CMSG_SPACE`.
+// Check that the struct has the size and alignment that `CMSG_SPACE` would give these messages.
 const _: () = assert!(size_of::<ControlMessages>() == 88 && align_of::<ControlMessages>() == 8);
 
 impl ControlMessages {
@@ -371,8 +372,8 @@ fn send_many(socket: &RawSocket, messages: &[UdpMessage<'_>]) -> io::Result<usiz
         header.msg_name = address.as_ptr().cast_mut().cast();
         header.msg_namelen = address.len();
 
-        // A single packet without a class gets the source address only, which the kernel reads
-        // without allocating memory.
+        // Skip the control messages that are not needed. A single packet without a traffic class only
+        // needs the source address, which is short enough for the kernel to read without allocating.
         let source = std::mem::offset_of!(ControlMessages, source);
         let skipped = match (message.segment, message.class) {
             (Some(_), _) => 0,
@@ -380,7 +381,7 @@ fn send_many(socket: &RawSocket, messages: &[UdpMessage<'_>]) -> io::Result<usiz
             (None, _) => std::mem::offset_of!(ControlMessages, class),
         };
 
-        // `CMSG_SPACE` of the source address.
+        // Size of the control message with the source address, as `CMSG_SPACE` computes it.
         let pktinfo = if message.remote.is_ipv4() { 32 } else { 40 };
         header.msg_controllen = (source - skipped + pktinfo) as _;
         header.msg_control = std::ptr::from_mut(controls)

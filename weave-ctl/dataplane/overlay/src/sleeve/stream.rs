@@ -5,13 +5,14 @@ use std::sync::{Mutex, PoisonError};
 
 use tokio::sync::Notify;
 
-/// Number of waiting bytes from which packets are dropped, so that containers' TCP slows down and
-/// delays stay short.
+/// Queue size in bytes at which further packets are dropped, so that the containers' TCP slows down
+/// and delays stay short.
 const CAPACITY: usize = 128 << 10;
-/// The same for probes. It is higher, so that a busy stream does not seem to have failed.
+/// Queue size at which probes are dropped too. It is higher, so that a busy stream does not seem to
+/// have failed.
 const PROBE_CAPACITY: usize = 2 * CAPACITY;
 
-/// Packets, each behind its length as a big-endian u16.
+/// Packets that wait for a TCP stream, each preceded by its length as a big-endian u16.
 #[derive(Default)]
 pub struct StreamQueue {
     bytes: Mutex<Vec<u8>>,
@@ -50,7 +51,8 @@ impl StreamQueue {
         has_room
     }
 
-    /// Waits for packets, and replaces the contents of `batch` by all of them. There may be none.
+    /// Waits for a push, and then replaces the contents of `batch` with all queued packets. The result
+    /// may be empty.
     pub async fn take(&self, batch: &mut Vec<u8>) {
         self.filled.notified().await;
         batch.clear();
@@ -61,7 +63,7 @@ impl StreamQueue {
     }
 }
 
-/// Returns the positions of the complete packets in bytes of a stream that begin with a length.
+/// Returns the positions of the complete packets in `bytes`, which must begin with a length prefix.
 pub(crate) fn packets(bytes: &[u8]) -> Vec<Range<usize>> {
     std::iter::successors(packet_at(bytes, 0), |packet| packet_at(bytes, packet.end)).collect()
 }

@@ -20,7 +20,7 @@ const KIND: c_int = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR | libc:
 /// Flags of an Ethernet interface that is up.
 const UP: c_int = libc::IFF_UP | libc::IFF_BROADCAST | libc::IFF_MULTICAST;
 const TCP_OFFLOADS: u32 = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6;
-/// Known to Linux since 6.2.
+/// UDP segmentation offloads, which need Linux 6.2 or later.
 const UDP_OFFLOADS: u32 = libc::TUN_F_USO4 | libc::TUN_F_USO6;
 
 /// One queue of the TAP. The interface is removed when the last queue is closed.
@@ -33,8 +33,8 @@ impl Tap {
     /// Creates the interface in the current network namespace, brings it up, and opens its queues.
     pub(crate) fn open(name: &str, queues: usize) -> io::Result<Vec<Self>> {
         if !Path::new(DEVICE).exists() {
-            // Containers often lack the file, although they may use the device. `open_queue`
-            // reports a failure.
+            // The device node is often missing in a container that may use the device, so try to create
+            // it. If that fails, `open_queue` reports the error.
             let _ = fs::create_dir_all("/dev/net");
             let _ = mknod(
                 DEVICE,

@@ -1,7 +1,9 @@
 //! VXLAN packets written in userspace, for frames relayed from sleeve to the fast path (wire.md
 //! 8.1, 8.4). Each packet is a message of its own, because the kernel segments only packets with a
-//! UDP checksum. Frames for an ESP tunnel with a slot go through the VXLAN device instead, which
-//! gives them the source port that selects the tunnel.
+//! UDP checksum.
+//!
+//! If the next hop uses one of the numbered ESP tunnels, `VxlanOut` writes the frame to the VXLAN
+//! device instead. Its BPF program then gives the packet the source port that selects the tunnel.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -24,14 +26,24 @@ const HEADER_LEN: usize = 8;
 /// Maximum UDP payload, in bytes.
 const MAX_PAYLOAD: usize = 65507;
 
+/// A queued VXLAN packet.
+struct VxlanPacket {
+    remote: SocketAddr,
+    local: IpAddr,
+    /// Traffic class of the outer header.
+    class: u8,
+    /// Position of the UDP payload in the batch's buffer.
+    range: Range<usize>,
+}
+
 /// VXLAN packets of one batch.
 pub(crate) struct VxlanOut {
     context: Arc<ThreadContext>,
     buffer: Vec<u8>,
-    packets: Vec<(SocketAddr, IpAddr, u8, Range<usize>)>,
-    /// Frames for tunnels with a slot.
+    packets: Vec<VxlanPacket>,
+    /// Frames for ESP tunnels, each with the position of its bytes in `buffer`.
     tunnelled: Vec<(EspFrameTrailer, Range<usize>)>,
-    /// Packet socket for these, once there have been any.
+    /// Packet socket that writes those frames to the VXLAN device. It is opened on first use.
     device: Option<Socket>,
 }
 
@@ -81,7 +93,8 @@ impl VxlanOut {
             let family = if remote.is_ipv6() { KernelHop::IPV6 } else { 0 };
             let hop = KernelHop {
                 flags: KernelHop::ENCRYPTED | family,
-                // No neighbour has this short ID, so the frame is counted by sleeve alone.
+                // Use a short ID that no neighbour has, so that the BPF program does not count the frame
+                // a second time.
                 via: MAX_PEERS,
                 remote_ip: host_ip(remote.ip()),
                 local_ip: host_ip(local),
@@ -106,8 +119,12 @@ impl VxlanOut {
         self.buffer.extend_from_slice(&[8, 0, 0, 0]);
         self.buffer.extend_from_slice(&(vni << 8).to_be_bytes());
         self.buffer.resize(start + HEADER_LEN + len, 0);
-        self.packets
-            .push((remote, local, class, start..self.buffer.len()));
+        self.packets.push(VxlanPacket {
+            remote,
+            local,
+            class,
+            range: start..self.buffer.len(),
+        });
         self.buffer.get_mut(start + HEADER_LEN..)
     }
 
@@ -129,13 +146,20 @@ impl VxlanOut {
         let messages: Vec<_> = self
             .packets
             .iter()
-            .map(|(remote, local, class, range)| UdpMessage {
-                remote: *remote,
-                local: *local,
-                contents: self.buffer.get(range.clone()).unwrap_or_default(),
-                segment: None,
-                class: *class,
-            })
+            .map(
+                |VxlanPacket {
+                     remote,
+                     local,
+                     class,
+                     range,
+                 }| UdpMessage {
+                    remote: *remote,
+                    local: *local,
+                    contents: self.buffer.get(range.clone()).unwrap_or_default(),
+                    segment: None,
+                    class: *class,
+                },
+            )
             .collect();
 
         let mut rest = messages.as_slice();
@@ -164,14 +188,14 @@ impl VxlanOut {
         self.buffer.clear();
     }
 
-    /// Sends the frames for tunnels with a slot. Fails if none can be sent.
+    /// Sends the frames for ESP tunnels. Only fails if none of them can be sent.
     fn flush_tunnelled(&mut self) -> io::Result<()> {
         let Some((first, _)) = self.tunnelled.first() else {
             return Ok(());
         };
 
-        // All such tunnels use this host's own port. The device gets another index when it is
-        // repaired.
+        // All ESP tunnels use this host's own VXLAN port, so one device serves them all. Look its index
+        // up each time, because it changes when the device is recreated.
         let ifindex = nix::net::if_::if_nametoindex(vxlan_name(first.hop.port).as_str())?;
         let address = packet_address(ifindex, 0)?;
         let socket = match &mut self.device {
@@ -221,8 +245,10 @@ mod tests {
             vni: 1,
         };
         let mut frame = [2; 200];
+
         assert!(with_trailer(&frame, trailer).is_some());
         assert!(with_trailer(&frame[..13], trailer).is_none());
+
         frame[12..14].fill(0);
         assert!(with_trailer(&frame, trailer).is_none());
     }

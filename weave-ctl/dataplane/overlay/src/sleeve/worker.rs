@@ -13,23 +13,23 @@ use super::shared::WorkerSockets;
 use super::socket::{FamilySocket, WaitTimeout, wait};
 use super::tap::Tap;
 
-/// Time for which a thread polls after a packet, as waking it costs more than handling the next
-/// one.
+/// Time for which a thread busy-polls after a packet, because waking the thread up costs more than
+/// handling the next packet.
 const POLL_TIME: Duration = Duration::from_micros(60);
-/// Delay which shows that another task has had the core for a time slice. A sleeping thread would
-/// have preempted it.
+/// If polling is interrupted for this long, another task has had the core for a whole time slice.
+/// Polling then hurts, because a thread that wakes from sleep would have preempted that task.
 const CONTENDED: Duration = Duration::from_millis(1);
-/// Pause of polling after such a delay, as a multiple of the delay.
+/// After such an interruption, polling pauses for this multiple of its length.
 const PAUSE_FACTOR: u32 = 100;
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// Number of fruitless attempts in a row at which the back-off stops growing.
+/// Number of consecutive polls without a packet at which the back-off stops growing.
 const MAX_MISSES: u32 = 8;
 
 /// Decides when busy polling is worthwhile.
 #[derive(Default)]
 struct PollBackoff {
     misses: u32,
-    /// Number of waits that are still to go without polling.
+    /// Number of upcoming waits that skip polling.
     skips: u32,
     paused_until: Now,
 }
@@ -62,8 +62,8 @@ impl PollBackoff {
 struct Poller {
     backoff: PollBackoff,
     start: Instant,
-    /// With one core, or the quota of one, polling would take its time from the sender of the next
-    /// packet.
+    /// Whether polling is used at all. With one core, or a CPU quota of one, it would take time away from
+    /// the process that sends the next packet.
     has_several_cores: bool,
 }
 
@@ -152,6 +152,7 @@ mod tests {
     fn fruitless_polling_becomes_rare_until_it_pays_again() {
         let mut backoff = PollBackoff::default();
         let mut waits = 0;
+
         for _ in 0..100 {
             backoff.on_miss();
             while !backoff.begin_wait(Now::ZERO) {
@@ -159,6 +160,7 @@ mod tests {
             }
         }
         assert!(waits > 2500, "{waits}");
+
         backoff.on_hit();
         backoff.on_miss();
         assert!(backoff.begin_wait(Now::ZERO));
@@ -169,6 +171,7 @@ mod tests {
         let mut backoff = PollBackoff::default();
         backoff.on_contention(Now::ZERO, Duration::from_millis(4));
         backoff.on_hit();
+
         assert!(!backoff.begin_wait(Duration::from_millis(399)));
         assert!(backoff.begin_wait(Duration::from_millis(400)));
     }

@@ -11,8 +11,8 @@ use weave_paths::{TrafficSample, TrafficSource};
 use super::{TrafficMeter, Wakeups};
 use crate::fastdp::maps::{MapsError, failed, open, sum_traffic};
 
-/// Handles of the maps with the counters. The reader of the event ring buffer passes the wake-ups
-/// on.
+/// Handles of the BPF maps with the traffic counters. The programs announce a peer's first frame in
+/// the event ring buffer, whose reader passes that on to `wakeups`.
 pub struct BpfMeter {
     flags: Array<MapData, u32>,
     totals: PerCpuArray<MapData, NeighbourTraffic>,
@@ -43,7 +43,8 @@ impl BpfMeter {
             meter.previous.insert(id, totals);
         }
 
-        // A flag that an earlier daemon has left set would suppress all wake-ups.
+        // The programs only send a wake-up while the peer's flag is clear, so clear the flags that an
+        // earlier daemon may have left set.
         for id in 0..MAX_PEERS {
             meter.flags.set(id, 0, 0).map_err(failed("TRAFFIC"))?;
         }

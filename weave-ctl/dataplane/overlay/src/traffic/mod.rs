@@ -1,10 +1,11 @@
 //! Samples of the traffic with each peer, from which path selection decides when to probe.
 //!
-//! A source is *asleep*, and costs nothing, until a frame is sent to it. It is then *awake* and
-//! read at each interval, until nothing has been sent for some seconds.
+//! A source is the set of counters for one peer in one data path. It is *asleep*, and costs nothing,
+//! until a frame is sent to the peer. It is then *awake*, and `TrafficSampler` reads it at each
+//! interval until nothing has been sent for some seconds.
 //!
-//! Invariant: a sample has only frames that were received in its own interval, as they count as
-//! evidence of life.
+//! Invariant: a sample only counts frames that were received in its own interval, because they are
+//! taken as proof that the path works now.
 
 pub mod bpf;
 pub(crate) mod tally;
@@ -16,14 +17,14 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 use weave_paths::{SAMPLE_INTERVAL, TrafficSample, TrafficSource};
 
-/// Number of intervals without a sent frame after which a source sleeps. Counters do not tell when
-/// a frame has arrived, so the replies to sparse traffic, such as one ping a second, show only if
-/// the source stays awake in between.
+/// Number of intervals without a sent frame after which a source goes to sleep. The counters do not
+/// say when a frame arrived, so replies to sparse traffic, such as one ping a second, are only seen
+/// if the source stays awake in between.
 const QUIET_INTERVALS: u8 = 15;
 
 /// Counters of one data path. No method waits for netlink or for another task.
 pub trait TrafficMeter: Send {
-    /// Returns where the data path announces the first frame to a source.
+    /// Returns the set to which the data path adds a sleeping source when it sends a frame to it.
     fn wakeups(&self) -> Arc<Wakeups>;
 
     /// Returns the frames since the previous call; `None` if the source is not known.
@@ -58,7 +59,8 @@ impl Wakeups {
 
 /// State of a source that is awake.
 struct AwakeSource {
-    /// Frames until the source woke, of which the sent ones belong to its first sample.
+    /// Counts from before the source woke up. The sent frames among them are added to its first sample,
+    /// and the received ones are discarded.
     earlier: Option<TrafficSample>,
     quiet_intervals: u8,
 }
@@ -88,8 +90,8 @@ impl TrafficSampler {
             tokio::select! {
                 () = wakeups.added.notified() => {
                     if self.awake.is_empty() {
-                        // Periodic requests then fall in the middle of an interval, together with
-                        // their replies.
+                        // Make the first interval half as long, so that periodic requests fall in
+                        // the middle of an interval, together with their replies.
                         due = Instant::now() + SAMPLE_INTERVAL / 2;
                     }
                     self.wake();

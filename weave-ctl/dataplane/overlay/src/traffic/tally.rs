@@ -1,4 +1,4 @@
-//! Meter for the frames that threads of the daemon count: those of sleeve and of Open vSwitch.
+//! Traffic meter for the frames that the daemon counts itself, in sleeve and for Open vSwitch.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -9,7 +9,7 @@ use weave_paths::{TrafficSample, TrafficSource};
 
 use super::{TrafficMeter, Wakeups};
 
-/// Frames of one source that the sampler has not taken yet.
+/// Counts of one source's frames since the sampler last read them.
 #[derive(Debug)]
 pub(crate) struct Tally {
     source: TrafficSource,
@@ -23,8 +23,8 @@ pub(crate) struct Tally {
 impl Tally {
     pub(crate) fn count_sent(&self, packets: u64, bytes: u64) {
         self.sent_bytes.fetch_add(bytes, Relaxed);
-        // The sampler clears the flag and then reads the count, so one of the two sees the other's
-        // change.
+        // The sampler clears `is_awake` and then reads the count, while this does the reverse. With
+        // `SeqCst`, either the sampler sees this frame, or this thread sees the cleared flag.
         self.sent_packets.fetch_add(packets, SeqCst);
         if !self.is_awake() {
             self.is_awake.store(true, SeqCst);
@@ -49,7 +49,7 @@ pub(crate) struct Tallies {
 }
 
 impl Tallies {
-    /// Creates the tally of a source, which is known for as long as the caller keeps it.
+    /// Creates the tally of a source. The sampler can read it for as long as the caller keeps the `Arc`.
     pub(crate) fn add(&self, source: TrafficSource) -> Arc<Tally> {
         let tally = Arc::new(Tally {
             source,

@@ -1,4 +1,4 @@
-//! Keeps the [rules for the gateways of named networks](weave_firewall::named_gateways).
+//! Maintains the [rules for the gateways of named networks](weave_firewall::named_gateways).
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use weave_types::address::IpNetwork;
 use crate::Repairs;
 use crate::handle::SharedHost;
 
-/// The table, and the subnets that it is made from.
+/// The nftables table for the gateways, and the subnets from which it is generated.
 pub(crate) struct GatewayRules {
     /// `None` until the daemon knows its gateways. The table of an earlier daemon stays until then.
     subnets: watch::Sender<Option<BTreeSet<IpNetwork>>>,

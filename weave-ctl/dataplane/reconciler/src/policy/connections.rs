@@ -1,5 +1,5 @@
 //! Connections that exist when the policy changes: those that it forbids are ended, and those that
-//! the BPF programs have not tracked so far are entered into their tables.
+//! the BPF programs have not tracked so far are added to their flow tables.
 //!
 //! Both work from the sockets in each container's namespace. Connection tracking supplies the
 //! addresses on the other side of a NAT.
@@ -20,7 +20,8 @@ use weave_policy::workload::Port;
 use weave_policy::world::{LocalPort, World};
 use weave_process::problems::ContainerFeature;
 
-/// Number of sockets above which a change of the rules lists none of a container.
+/// A container with more sockets than this is skipped when the rules change, because listing them
+/// would take too long.
 const MAX_SOCKETS: usize = 1 << 18;
 
 const RESETS: ContainerFeature = ContainerFeature {
@@ -56,7 +57,7 @@ pub(super) async fn containers<'a>(
     found
 }
 
-/// Returns the flows that connection tracking knows in a namespace, if `is_wanted`.
+/// Returns the flows in a namespace's connection tracking table for which `is_wanted` returns true.
 async fn flows(
     ns: Option<&Netns>,
     is_wanted: impl Fn(&TrackedFlow) -> bool + Send + 'static,
@@ -73,8 +74,8 @@ async fn flows(
 /// Local and remote end of a socket.
 type Ends = (SocketAddr, SocketAddr);
 
-/// Ends of connections on the other side of a translation, by protocol and by the ends that a
-/// socket has.
+/// NAT mappings from connection tracking. Maps a protocol and the two ends that a socket sees to the
+/// ends that the same connection has on the other side of the NAT.
 struct Translations(BTreeMap<(u8, Ends), Ends>);
 
 impl Translations {
@@ -98,10 +99,12 @@ impl Translations {
     }
 }
 
-/// Enters the TCP connections that containers have accepted, so that they can go on sending under
-/// their first egress rules. At a secondary port, also enters those that they have opened, because
-/// a translation may hide their sockets. `host`: namespace whose connection tracking knows all
-/// connections, also those of a pod in a virtual machine.
+/// Adds the TCP connections that containers have accepted to the flow tables, so that their first
+/// egress rules do not block the replies. At a secondary port, also adds the connections that they
+/// have opened, because NAT may hide those sockets.
+///
+/// `host` is a namespace whose connection tracking sees all connections, including those of a pod in
+/// a virtual machine.
 pub(super) async fn track_existing(
     containers: &[PolicedContainer<'_>],
     host: Option<&Netns>,
@@ -153,7 +156,8 @@ pub(super) async fn track_existing(
 }
 
 /// Ends the connections that the old policy allowed and the new one denies. Their packets could
-/// otherwise pass as replies. `host`: namespace that may translate them.
+/// otherwise pass as replies. `host` is the namespace that may apply NAT to them, and `worlds` are the
+/// old and the new policy.
 pub(super) async fn end_forbidden(
     containers: &[PolicedContainer<'_>],
     host: Option<&Netns>,
@@ -171,8 +175,8 @@ pub(super) async fn end_forbidden(
             .end_forbidden(enforcer, worlds, &translations)
             .await;
 
-        // Answers from a Service pass as long as connection tracking has the flow, even if no
-        // socket is connected.
+        // UDP replies from a Service pass as long as connection tracking has the flow, even without a
+        // connected socket. So collect the forbidden flows, to delete them below.
         let denies = denies(worlds[1], &enforcer.names, container.ifindex);
         for (&(protocol, ends), &(_, remote)) in &translations.0 {
             if protocol == UDP
@@ -199,9 +203,9 @@ pub(super) async fn end_forbidden(
 }
 
 impl PolicedContainer<'_> {
-    /// Returns the connections between the addresses of the port and other ends, as its port sees
-    /// them. A sidecar has its sockets behind a translation. Fails if the container has more than
-    /// `limit` sockets and tracked flows.
+    /// Returns the container's connections to other endpoints, with the addresses that its port sees.
+    /// Those can differ from the socket's, as a sidecar proxy sits behind NAT inside the container. Fails
+    /// if the container has more than `limit` sockets and tracked flows.
     pub(super) async fn connections(&self, limit: usize) -> std::io::Result<Vec<SocketConnection>> {
         let listed = self.ns.run(move || {
             if connections::count() > limit {
@@ -245,8 +249,8 @@ impl PolicedContainer<'_> {
             block_in_place(|| {
                 let [was_denied, is_denied] =
                     worlds.map(|world| denies(world, &enforcer.names, self.ifindex));
-                // A connection that exists although the old rules denied it was opened from the
-                // other end.
+                // Keep only the newly denied connections. One that exists although the old rules denied it
+                // must have been opened from the other end, so leave it alone.
                 all.retain(move |connection| {
                     let accepted_at = connection.is_accepted.then_some(connection.local.port());
                     let (_, remote) = host.apply(connection);
@@ -257,7 +261,7 @@ impl PolicedContainer<'_> {
 
             block_in_place(|| {
                 for connection in all.iter().filter(|connection| connection.protocol == TCP) {
-                    // If this fails, the other end notices by a timeout.
+                    // Ignore a failure. Without the reset, the other end notices through a timeout.
                     let _ =
                         enforcer.permit_reset(self.ifindex, connection.local, connection.remote);
                 }
@@ -280,9 +284,9 @@ impl PolicedContainer<'_> {
     }
 }
 
-/// Returns a predicate: whether the rules of a port would keep a connection from beginning. It
-/// takes the protocol, the local port if the container has accepted the connection, and the other
-/// end.
+/// Returns a predicate that tells whether a port's rules would deny a new connection. Its arguments
+/// are the protocol, the local port number if the container accepted the connection, and the remote
+/// address.
 fn denies(
     world: &World,
     names: &NameMaps,

@@ -1,4 +1,7 @@
 //! Denied packets in the log, in `weave policy watch`, and in the report (control.md 6.8).
+//!
+//! The BPF programs count denied packets and sample some of them. This module turns the samples into
+//! readable lines, keeps the latest ones in `RecentDenials`, and limits how many are logged.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -17,8 +20,8 @@ use super::{EnforcementState, KernelPolicy};
 
 /// Number of lines that are kept for `weave policy watch`.
 const MAX_LINES: usize = 1000;
-/// Maximum number of denials in the log per [`LOG_PERIOD`]. One container gets at most half of what
-/// the others leave.
+/// Maximum number of denials that are logged per [`LOG_PERIOD`]. One container gets at most half of
+/// the lines that other containers have not used.
 const MAX_LOGGED: usize = 60;
 const LOG_PERIOD: Duration = Duration::from_secs(10);
 
@@ -70,7 +73,8 @@ impl KernelPolicy {
 
     /// Reads the counters.
     pub(crate) async fn usage(&self) -> PolicyUsage {
-        // The rules may be waiting for `nft`. The report then repeats the previous counters.
+        // The state may be locked for a long time while `nft` runs. In that case, report the previous
+        // counters.
         if let Ok(usage) = tokio::time::timeout(Duration::from_secs(1), self.read_usage()).await {
             self.usage.send_replace(usage);
         }
@@ -180,7 +184,7 @@ impl EnforcementState {
         let recent = &mut self.recent;
         if recent.reserve_log_line(Instant::now(), flow.ifindex) {
             if is_denied {
-                // Same wording as Weave Net's network policy controller (NPC).
+                // Keep the wording of Weave Net's network policy controller (NPC).
                 tracing::warn!(
                     "{} connection from {} to {} blocked by Weave NPC.",
                     line.protocol,
@@ -207,6 +211,7 @@ mod tests {
     fn one_container_cannot_keep_the_denials_of_another_out_of_the_log() {
         let mut recent = RecentDenials::default();
         let now = Instant::now();
+
         while recent.reserve_log_line(now, 7) {}
         assert!(recent.reserve_log_line(now, 8));
         assert!(!recent.reserve_log_line(now, 7));

@@ -14,18 +14,27 @@ use weave_node_handle::NodeHandle;
 use weave_os::trusted_path::check_trusted;
 use weave_policy::yaml;
 
-/// Interval at which the directory is listed. Notifications would miss links, mounts, and a
-/// directory that appears later.
+/// Interval at which the directory is listed. It is polled because file notifications would miss
+/// changes to links and mounts, and a directory that appears later.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The same while the directory does not exist.
+/// Interval at which a directory that does not exist yet is looked for.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for which a changed directory must stay as it is, so that no half-written file is read.
 const SETTLE_TIME: Duration = Duration::from_millis(200);
 const EXTENSIONS: [&str; 3] = [".yaml", ".yml", ".json"];
 
-/// Inode, size and ctime (seconds, nanoseconds) by file name, `None` for an entry that is not a
-/// regular file; or the reason why the directory cannot be listed.
-type Listing = Result<BTreeMap<String, Option<(u64, u64, i64, i64)>>, (io::ErrorKind, String)>;
+/// The stamp of each file by name, with `None` for an entry that is not a regular file. The error
+/// says why the directory cannot be listed.
+type Listing = Result<BTreeMap<String, Option<FileStamp>>, (io::ErrorKind, String)>;
+
+/// Metadata that changes whenever a file is modified or replaced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FileStamp {
+    inode: u64,
+    size: u64,
+    ctime: i64,
+    ctime_nsec: i64,
+}
 
 /// Follows the directory until the task is aborted.
 pub(crate) async fn watch(dir: PathBuf, node: NodeHandle) {
@@ -45,7 +54,7 @@ pub(crate) async fn watch(dir: PathBuf, node: NodeHandle) {
                 .await;
         }
 
-        // Most hosts have no such directory.
+        // Most hosts have no policy directory, so poll less often while it is missing.
         let is_missing = matches!(published, Some(Err((io::ErrorKind::NotFound, _))));
         weave_process::ticks::wait(if is_missing {
             SEARCH_INTERVAL
@@ -64,7 +73,8 @@ fn changes(dir: &Path, before: Option<&Listing>) -> Option<(Listing, PolicyDirec
     }
 
     let contents = read(dir, &listing);
-    // The first reading is used at once, because no container can be attached before it.
+    // Use the first reading without waiting for it to settle, because no container can be attached
+    // until the policy is known.
     let is_stable = before.is_none() || {
         std::thread::sleep(SETTLE_TIME);
         list(dir) == listing
@@ -92,7 +102,12 @@ fn list(dir: &Path) -> Listing {
         if !name.starts_with('.') && EXTENSIONS.iter().any(|extension| name.ends_with(extension)) {
             let file = std::fs::metadata(dir.join(&name)).ok();
             let file = file.filter(std::fs::Metadata::is_file);
-            let state = file.map(|file| (file.ino(), file.size(), file.ctime(), file.ctime_nsec()));
+            let state = file.map(|file| FileStamp {
+                inode: file.ino(),
+                size: file.size(),
+                ctime: file.ctime(),
+                ctime_nsec: file.ctime_nsec(),
+            });
             files.insert(name, state);
         }
     }
@@ -163,7 +178,9 @@ mod tests {
         let dir = parent.path().join("policy");
         std::fs::create_dir(&dir).unwrap();
         std::fs::set_permissions(parent.path(), PermissionsExt::from_mode(0o777)).unwrap();
+
         let contents = read(&dir, &list(&dir));
+
         assert!(contents.files.is_none());
         assert!(contents.problems[0].contains("chmod go-w"));
     }

@@ -11,16 +11,16 @@ use weave_policy::world::World;
 /// Guard of one container.
 #[derive(Clone, PartialEq)]
 struct GuardEntry {
-    /// Interface index of a port. It tells the container from an earlier one whose namespace had
-    /// the same ID.
+    /// Interface index of one of the container's ports. Namespace IDs are reused, so this distinguishes
+    /// the container from an earlier one with the same ID.
     port: u32,
     guard: ContainerGuard,
 }
 
 impl GuardEntry {
-    /// Returns the guard with the other ends of all filtered ports; `None` if the namespace's ID
-    /// has passed to another container. A snapshot lags behind a starting container, which must not
-    /// lose its first packets.
+    /// Returns the guard, extended by the current container-side interfaces of all filtered ports. The
+    /// snapshot can lag behind a starting container, which would otherwise lose its first packets.
+    /// Returns `None` if the namespace ID now belongs to another container.
     async fn current_guard(
         &self,
         nl: &Netlink,
@@ -41,7 +41,8 @@ impl GuardEntry {
     }
 }
 
-/// Guards by the ID of their network namespace; `None` for what an earlier daemon may have left.
+/// Guards by the ID of their network namespace. `None` marks a namespace in which the previous daemon
+/// may have left a guard.
 #[derive(Default)]
 pub(super) struct ContainerGuards(BTreeMap<i32, Option<GuardEntry>>);
 
@@ -57,8 +58,8 @@ impl ContainerGuards {
         )
     }
 
-    /// Follows a snapshot whose ports have their filters. Returns the ports of the sandboxes that
-    /// lack their guard, with the reason.
+    /// Updates the guards to match a snapshot whose ports already have their filters. Returns the ports of
+    /// the sandboxes whose guard could not be installed, with the reason.
     pub(super) async fn update(
         &mut self,
         nl: &Netlink,
@@ -67,8 +68,8 @@ impl ContainerGuards {
     ) -> BTreeMap<u32, String> {
         let mut failed = BTreeMap::new();
 
-        // A container that has lost all its ports keeps its guard, which closes the interfaces that
-        // it gets later.
+        // Forget containers that have lost all their ports, but leave their guards in place, so that any
+        // interface which they get later is blocked.
         let in_use: BTreeSet<_> = world
             .ports
             .values()
@@ -88,7 +89,7 @@ impl ContainerGuards {
                 continue;
             };
 
-            // The container has ended, or has no process yet.
+            // Skip a container that has ended, or has no process yet.
             let Some(container) = container else { continue };
             let Some(guard) = entry.current_guard(nl, world, nsid).await else {
                 continue;
@@ -107,7 +108,7 @@ impl ContainerGuards {
         failed
     }
 
-    /// Returns the guards to write, and with `None` those to remove.
+    /// Returns the changes by namespace ID: the guard to write, or `None` to remove it.
     fn changes(
         &self,
         world: &World,
@@ -120,7 +121,7 @@ impl ContainerGuards {
             let Some(nsid) = port.netns_id else { continue };
             let workload = port.workload.as_deref();
             if !world.restricts_port(ifindex) {
-                // An earlier port with this ID belongs to a container that has ended.
+                // If an earlier port has the same namespace ID, its container has ended, so drop its guard.
                 wanted.remove(&nsid);
                 continue;
             }

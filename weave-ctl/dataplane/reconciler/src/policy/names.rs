@@ -1,5 +1,7 @@
-//! Opens the addresses that WeaveDNS is about to give a container, and closes them when they are no
-//! longer needed (control.md 6.10).
+//! Enforces egress rules that name domains (control.md 6.10).
+//!
+//! Before WeaveDNS answers a container, the addresses in the answer are *opened*: added to the BPF maps
+//! as allowed for that container. They are closed again once they have expired and are unused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,13 +17,13 @@ use weave_policy::world::World;
 
 use super::{EnforcementState, KernelPolicy, connections};
 
-/// Maximum number of a container's sockets that a sweep lists. A container can trigger sweeps as
-/// often as it likes, and all others wait for them.
+/// Maximum number of a container's sockets that a sweep lists. A container can trigger sweeps as often
+/// as it likes, and the DNS answers of all other containers wait for them.
 const MAX_SWEPT_SOCKETS: usize = 8192;
 
-/// Removes the outside names that lead to this host or to a neighbour on Docker's bridges. Only the
-/// routes tell: one of the type `local` gives the host addresses that no interface has, and a
-/// bridge can have a public subnet.
+/// Filters out the external names that resolve to this host, or to a container on one of Docker's
+/// bridges. This is decided by a route lookup, because a `local` route gives the host addresses that
+/// no interface has, and a bridge can have a public subnet.
 pub async fn without_this_host(
     nl: &Netlink,
     world: &World,
@@ -36,7 +38,7 @@ pub async fn without_this_host(
 
     let mut kept = Vec::new();
     for resolution in resolved {
-        // An address whose route is unknown stays closed.
+        // If the route lookup fails, leave the address out, so that it stays blocked.
         if resolution.is_local
             || matches!(
                 underlay::stays_on_host(nl, resolution.address, &bridges).await,
@@ -51,8 +53,8 @@ pub async fn without_this_host(
 }
 
 impl KernelPolicy {
-    /// Adds the names by which this host's containers may reach addresses now to a snapshot, for
-    /// explanations.
+    /// Adds to `world` the names that this host's containers have resolved, so that an explanation of a
+    /// verdict can take rules for domain names into account.
     pub async fn add_resolutions(&self, world: &mut World) {
         let state = self.state.lock().await;
         let Some(enforcer) = &state.enforcer else {
@@ -89,15 +91,25 @@ impl EnforcementState {
             .enforcer
             .as_mut()
             .context("the BPF programs are not loaded")?;
-        let rules = (&*self.world, &self.tables);
+        let world = &*self.world;
+        let tables = &self.tables;
 
         let full = ports
             .iter()
             .copied()
             .filter(|ifindex| enforcer.names.is_almost_full(*ifindex))
             .collect();
-        sweep(nl, enforcer, rules, full).await?;
-        open_at(nl, enforcer, rules, &ports, &opening.resolved, opening.ttl).await
+        sweep(nl, enforcer, world, tables, full).await?;
+        open_at(
+            nl,
+            enforcer,
+            world,
+            tables,
+            &ports,
+            &opening.resolved,
+            opening.ttl,
+        )
+        .await
     }
 
     /// Closes the addresses that have expired and are not in use.
@@ -107,13 +119,13 @@ impl EnforcementState {
         };
 
         let ports: Vec<_> = enforcer.names.ports_to_sweep().into_iter().collect();
-        if let Err(error) = sweep(nl, enforcer, (&self.world, &self.tables), ports).await {
+        if let Err(error) = sweep(nl, enforcer, &self.world, &self.tables, ports).await {
             tracing::warn!(%error, "addresses that a container has resolved stay open for now");
         }
     }
 
-    /// Tells WeaveDNS the outside names that containers have resolved before this daemon started.
-    /// Only the kernel has kept them, and flows need them too.
+    /// Tells WeaveDNS the external names that containers resolved before this daemon started. Only the BPF
+    /// maps still have them, and they are needed to label flows.
     pub(super) fn restore_lookups(&self, enforcer: &Enforcer, world: &World) {
         let Some(dns) = &self.dns else { return };
         for (ifindex, port) in &world.ports {
@@ -165,8 +177,8 @@ impl EnforcementState {
             let mut resolved = BTreeSet::<NameResolution>::new();
             for (other, port) in world.ports_beside(*ifindex) {
                 resolved.extend(enforcer.names.of_port(other));
-                // A sandbox has had its label from the start, and its addresses may have been
-                // another container's.
+                // Skip WeaveDNS's history for a sandbox. It has had rules from the start, so any other
+                // lookups from its addresses were made by an earlier container.
                 if !rules.is_sandbox() {
                     resolved.extend(
                         port.addresses
@@ -183,7 +195,8 @@ impl EnforcementState {
             open_at(
                 nl,
                 enforcer,
-                (world, tables),
+                world,
+                tables,
                 &[*ifindex],
                 &resolved,
                 Duration::ZERO,
@@ -195,29 +208,34 @@ impl EnforcementState {
     }
 }
 
-/// Opens the addresses of names at some ports, except those that no outside name may open.
+/// Opens resolved addresses at the given ports, except those that `without_this_host` filters out.
 async fn open_at(
     nl: &Netlink,
     enforcer: &mut Enforcer,
-    rules: (&World, &PolicyTables),
+    world: &World,
+    tables: &PolicyTables,
     ports: &[u32],
     resolved: &[NameResolution],
     ttl: Duration,
 ) -> anyhow::Result<()> {
-    let resolved = without_this_host(nl, rules.0, resolved).await;
+    let resolved = without_this_host(nl, world, resolved).await;
     for ifindex in ports {
-        enforcer.names.add(rules, *ifindex, &resolved, ttl)?;
+        enforcer
+            .names
+            .add(world, tables, *ifindex, &resolved, ttl)?;
     }
     Ok(())
 }
 
+/// Closes the addresses of these ports that have expired and have no flow or socket.
 async fn sweep(
     nl: &Netlink,
     enforcer: &mut Enforcer,
-    rules: (&World, &PolicyTables),
+    world: &World,
+    tables: &PolicyTables,
     ports: Vec<u32>,
 ) -> anyhow::Result<()> {
-    let containers = connections::containers(nl, rules.0, ports.clone()).await;
+    let containers = connections::containers(nl, world, ports.clone()).await;
     for ifindex in ports {
         let flows = block_in_place(|| enforcer.flows.destinations(ifindex));
         let mut used: BTreeMap<_, _> = flows
@@ -229,7 +247,7 @@ async fn sweep(
             .iter()
             .find(|container| container.ifindex == ifindex)
         {
-            // Without its sockets, the container's flows still show what it has used lately.
+            // Ignore a failure to list the sockets, as the flows still show what was used recently.
             let sockets = container
                 .connections(MAX_SWEPT_SOCKETS)
                 .await
@@ -241,7 +259,7 @@ async fn sweep(
             );
         }
 
-        block_in_place(|| enforcer.names.sweep(rules, ifindex, &used))?;
+        block_in_place(|| enforcer.names.sweep(world, tables, ifindex, &used))?;
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use weave_policy::published::CheckedInterfaces;
 use weave_policy::world::World;
 use weave_policy::{netfilter, published, sandbox};
 
-/// Table of nftables as it is installed.
+/// The nftables table with the policy rules.
 pub(super) struct RoutedRules {
     is_kubernetes: bool,
     table: ManagedTable,

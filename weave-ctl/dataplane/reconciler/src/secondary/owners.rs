@@ -41,8 +41,8 @@ impl<'a> PortOwners<'a> {
                 continue;
             };
 
-            // Older engines create all interfaces on the host, so only `primary`, recorded at the
-            // container's start, relates them.
+            // Older Docker engines create all interfaces on the host, where no namespace ID links them.
+            // For those, rely on `primary`, which was recorded when the container started.
             let siblings = weave_ports.iter().filter(|port| {
                 Some(port.index) == secondary.primary
                     || (link.peer_nsid.is_some() && port.peer_nsid == link.peer_nsid)
@@ -98,7 +98,7 @@ impl OwnedPort<'_> {
             .flat_map(|identity| &identity.addrs)
     }
 
-    /// Returns whether the container has been allowed networks of further sources.
+    /// Returns whether the container may send from extra networks besides its own addresses.
     pub(super) fn has_further_sources(&self) -> bool {
         let mut identities = self.weave_ports.values();
 
@@ -107,8 +107,8 @@ impl OwnedPort<'_> {
 
     /// Returns the sources that the container may use on this port; `None` for all.
     pub(super) fn allowed_sources(&self, free: &FreeSources) -> Option<Vec<IpNetwork>> {
-        // A reply to a neighbour in another subnet leaves through the default route, with the weave
-        // address as its source.
+        // Allow the weave addresses too, because a reply to a container in another subnet leaves through
+        // the default route with the weave address as its source.
         let own = self.addresses.iter().chain(self.weave_addresses());
         let mut allowed: Vec<IpNetwork> = own.map(|address| (*address).into()).collect();
 
@@ -127,8 +127,8 @@ impl OwnedPort<'_> {
     }
 }
 
-/// Netavark makes a network internal by turning off forwarding on its bridge, which no container
-/// can undo.
+/// Returns whether this is the bridge of a podman network that is not internal. Netavark makes a
+/// network internal by turning off forwarding on its bridge, which no container can undo.
 fn is_routed_podman_bridge(name: &str) -> bool {
     let is_of_podman = name
         .strip_prefix("podman")

@@ -1,8 +1,8 @@
 //! The ESP tunnels of this host, and how long each has to stay. No I/O.
 //!
-//! A tunnel is *open* until its session ends, and *closed* afterwards, or when adopted from an
-//! earlier daemon. A closed tunnel stays while a next hop uses it. So do the recent tunnels of that
-//! peer, which may send on any of them.
+//! A tunnel is *open* until its session ends. It is *closed* afterwards, or if it was adopted from an
+//! earlier daemon. A closed tunnel stays in the kernel while a next hop uses it. The peer's other
+//! recent tunnels stay too, because the peer may send on any of them.
 //!
 //! Invariants: at most one tunnel sends in a slot of an address, and only slot 0 is shared.
 
@@ -21,8 +21,8 @@ use weave_paths::esp::TunnelId;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-/// Maximum number of closed tunnels of one peer that no next hop uses. A peer decides how often
-/// keys are renewed.
+/// Maximum number of closed, unused tunnels that are kept for one peer. A limit is needed because the
+/// peer decides how often keys are renewed.
 const MAX_UNUSED: usize = 16;
 
 /// Recipient of a tunnel's events.
@@ -41,10 +41,11 @@ impl TunnelOwner {
     }
 }
 
-/// Address of a peer with the UDP port of outbound VXLAN, and a slot: what selects a tunnel.
+/// Identifies the tunnel that a next hop uses: the peer's address with the UDP port of outbound VXLAN,
+/// and the slot, which numbers the tunnels to that address.
 pub(crate) type Selector = (SocketAddr, u16);
 
-/// Returns what selects the tunnel of an encrypted next hop.
+/// Returns the selector of the tunnel for an encrypted next hop.
 pub(crate) fn selector_of(hop: &NextHop) -> Selector {
     (
         SocketAddr::new(ip_addr(hop.remote_ip), hop.port),
@@ -68,7 +69,7 @@ pub(super) struct TunnelSession {
     pub(super) outbound: EspState,
     /// Whether outbound keys have been given to the kernel.
     pub(super) is_activated: bool,
-    /// Whether the owner has been told that the keys are worn.
+    /// Whether the owner has been told that the keys must be replaced.
     pub(super) is_worn: bool,
 }
 
@@ -77,7 +78,7 @@ pub(super) struct Tunnel {
     /// `None` if the tunnel is closed.
     pub(super) session: Option<TunnelSession>,
     pub(super) states: Vec<EspState>,
-    /// SPIs by lane, while the tunnel is the one that sends in its slot.
+    /// Outbound SPI of each lane. Empty unless this is the tunnel that currently sends in its slot.
     pub(super) spis: BTreeMap<u16, u32>,
     /// Last time at which a session or a next hop needed the tunnel.
     needed_at: Now,
@@ -203,7 +204,7 @@ impl TunnelTable {
             .any(|session| session.peer != peer)
     }
 
-    /// Records that only the tunnel of `owner` sends in a slot.
+    /// Makes the tunnel of `owner` the only one that sends for `selector`.
     pub(super) fn take_over(&mut self, now: Now, selector: Selector, owner: TunnelOwner) {
         for tunnel in &mut self.tunnels {
             if tunnel.selector == selector
@@ -238,8 +239,8 @@ impl TunnelTable {
 
         let mut unused = BTreeMap::<TunnelPeer, usize>::new();
         for mut tunnel in std::mem::take(&mut self.tunnels).into_iter().rev() {
-            // Each renewal uses a closed tunnel for a while, which must not prolong the life of
-            // much older keys.
+            // Keep a tunnel for the sake of its peer's used tunnel only if both were closed at about the
+            // same time. Every key renewal uses a closed tunnel briefly, and must not keep much older keys.
             let is_retained = retained
                 .get(&tunnel.peer())
                 .is_some_and(|closed_at| *closed_at <= tunnel.closed_at + GRACE);
@@ -280,6 +281,7 @@ mod tests {
             ports: None,
             spi: 256,
         };
+
         let policy = |&(slot, _): &(u16, u16)| {
             let packets = PolicyScope::Out { slot, lane: 0 };
             (
@@ -290,6 +292,7 @@ mod tests {
                 256,
             )
         };
+
         TunnelTable::adopt(
             tunnels.iter().map(state).collect(),
             tunnels.iter().map(policy).collect(),
@@ -307,10 +310,13 @@ mod tests {
     #[test]
     fn a_next_hop_retains_all_tunnels_of_its_peer_and_no_others() {
         let mut table = adopted(&[(1, 7), (2, 7), (3, 8)]);
+
         table.expire(GRACE, &[(REMOTE, 1)].into(), Duration::ZERO);
         assert_eq!(slots(&table), [1, 2]);
+
         table.expire(GRACE + GRACE / 2, &BTreeSet::new(), GRACE);
         assert_eq!(slots(&table), [1, 2]);
+
         table.expire(2 * GRACE, &BTreeSet::new(), GRACE);
         assert!(table.tunnels.is_empty());
     }
@@ -319,6 +325,7 @@ mod tests {
     fn a_next_hop_does_not_retain_much_older_tunnels() {
         let mut table = adopted(&[(1, 7), (2, 7)]);
         table.tunnels[1].closed_at = 2 * GRACE;
+
         table.expire(2 * GRACE, &[(REMOTE, 2)].into(), GRACE);
         assert_eq!(slots(&table), [2]);
     }
@@ -327,9 +334,11 @@ mod tests {
     fn a_next_hop_does_not_retain_a_replaced_tunnel_in_slot_zero() {
         let mut table = adopted(&[(0, 7)]);
         let hops = [(REMOTE, 0)].into();
+
         table.take_over(GRACE, (REMOTE, 0), TunnelOwner::WeaveNet(ConnId(u64::MIN)));
         table.expire(GRACE, &hops, GRACE);
         assert_eq!(slots(&table), [0]);
+
         table.expire(2 * GRACE, &hops, GRACE);
         assert!(table.tunnels.is_empty());
     }
@@ -340,12 +349,15 @@ mod tests {
             adopted(&[(1, 7), (SLOTS - 1, 7)]).assign_slot(REMOTE),
             Some(2)
         );
-        let mut full = adopted(&Vec::from_iter((1..SLOTS).map(|slot| (slot, 7))));
+
+        let all_slots: Vec<(u16, u16)> = (1..SLOTS).map(|slot| (slot, 7)).collect();
+        let mut full = adopted(&all_slots);
         assert_eq!(full.assign_slot(REMOTE), None);
         assert_eq!(
             full.assign_slot((Ipv4Addr::LOCALHOST, 6784).into()),
             Some(1)
         );
+
         full.expire(Now::ZERO, &[(REMOTE, 1)].into(), GRACE);
         assert_eq!(slots(&full).len(), 1 + MAX_UNUSED);
         assert_eq!(slots(&full)[0], 1);

@@ -1,8 +1,8 @@
-//! Encoding of the datagrams of streams (wire.md 14.8).
+//! Encoding of the datagrams that carry reliable streams over UDP (wire.md 14.8).
 
-/// Start of each datagram. No other packet on the port begins this way: as a peer name it would be
-/// a multicast address, session IDs have the first bit clear, and the SPIs of NAT-T begin with
-/// twelve set bits.
+/// First bytes of each datagram, which distinguish it from the other packets on sleeve's port.
+/// Those begin with a peer name, which is never a multicast address as this is; or a session ID,
+/// whose first bit is clear; or a NAT-T SPI, whose first twelve bits are set.
 pub const PREFIX: [u8; 6] = *b"\xf7weave";
 /// Maximum length of a TCP segment with its header, in bytes. Its datagram fits any path that
 /// carries IPv6.
@@ -14,7 +14,7 @@ pub(super) enum DatagramBody {
     /// Request for a cookie, padded to the length of the reply.
     Hello,
     Cookie(u64),
-    /// Cookie and TCP segment, from a dialling end that has received no segment yet.
+    /// The cookie and a TCP segment. The dialling end sends these until it receives its first segment.
     Open(u64, Vec<u8>),
     Segment(Vec<u8>),
     Reset,

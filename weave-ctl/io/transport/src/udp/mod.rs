@@ -1,10 +1,10 @@
-//! Reliable byte streams in datagrams on sleeve's port, for peers that TCP cannot connect (wire.md
-//! 14.8).
+//! Reliable byte streams over UDP, on sleeve's port, for peers that can't connect over TCP (wire.md
+//! 14.8). The `Endpoint` dials and accepts streams, and passes each datagram to its `UdpStream`.
 //!
 //! # Invariants
 //! - Nothing is stored for a source address until it has returned a cookie.
-//! - A datagram of no known stream gets at most one reply, which is not longer.
-//! - A stream is known by its remote address and a random ID, so only somebody on its path can
+//! - A datagram for an unknown stream gets at most one reply, which is no longer than the datagram.
+//! - A stream is identified by its remote address and a random ID, so only an on-path attacker can
 //!   disturb it.
 
 mod datagram;
@@ -30,18 +30,19 @@ pub use stream::UdpStream;
 
 /// Maximum number of new streams that wait to be accepted.
 const BACKLOG: usize = 256;
-/// Maximum number of datagrams that wait for one stream: a full window, and the acknowledgements of
-/// one.
+/// Maximum number of datagrams that are queued for one stream. It leaves room for a full window of
+/// data, plus the acknowledgements of a full window in the other direction.
 const MAX_QUEUED: usize = 128;
 /// Number of requests for a cookie in one dial.
 const HELLOS: usize = 5;
 const HELLO_INTERVAL: Duration = Duration::from_millis(300);
-/// A cookie is valid in the period in which it was made, and in the next one.
+/// Interval at which cookies change. A cookie is valid in the period in which it was issued, and in
+/// the next one.
 const COOKIE_PERIOD: Duration = Duration::from_secs(30);
-/// TTL that passes this host's router, and ends before the peer's.
+/// TTL with which a packet passes this host's NAT router, but expires before it reaches the peer's.
 const LOW_TTL: u8 = 2;
 
-/// Sends a datagram without waiting, with the usual TTL or this one.
+/// Callback that sends a datagram without blocking. The last argument overrides the default TTL.
 pub type SendDatagram = Box<dyn Fn(&[u8], SocketAddr, Option<u8>) + Send + Sync>;
 
 /// Queue of each stream, by remote address and ID.
@@ -50,7 +51,7 @@ type Streams = HashMap<(SocketAddr, u64), mpsc::Sender<DatagramBody>>;
 /// All streams of this host.
 pub struct Endpoint {
     send: SendDatagram,
-    /// Key of cookies and stream IDs.
+    /// Secret key from which cookies and stream IDs are derived.
     key: hmac::Key,
     started: Instant,
     dials: AtomicU64,
@@ -145,7 +146,8 @@ impl Endpoint {
         Err(io::ErrorKind::TimedOut.into())
     }
 
-    /// Makes this host's NAT accept datagrams from an address, without sending any that far.
+    /// Punches a hole in this host's NAT for datagrams from `remote`. The datagram that does so has a
+    /// low TTL, so it never reaches the remote.
     pub fn open_nat(&self, remote: SocketAddr) {
         (self.send)(&DatagramBody::Reset.encode(0), remote, Some(LOW_TTL));
     }
@@ -158,7 +160,7 @@ impl Endpoint {
         }
     }
 
-    /// Handles a datagram without waiting, in any thread.
+    /// Handles a received datagram. Never blocks, and may be called from any thread.
     pub fn receive(self: &Arc<Self>, from: SocketAddr, datagram: &[u8]) {
         let Some((id, body)) = DatagramBody::decode(datagram) else {
             return;

@@ -1,4 +1,5 @@
-//! One stream, and the task that moves its bytes and watches its remote end.
+//! A reliable stream over UDP. `UdpStream` is the handle that callers read and write. A pipe
+//! connects it to a `UdpStreamTask`, which runs TCP over the datagrams and sends keepalives.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -51,8 +52,8 @@ impl UdpStream {
                 Tcp::listen()
             },
             cookie,
-            // If both ends had the same delay, their keepalives would cross, and cost twice as
-            // much.
+            // The accepting end waits a little longer. With equal delays both ends would send
+            // keepalives at the same time, which doubles the traffic.
             ping_after: if cookie.is_some() {
                 PING_AFTER
             } else {
@@ -158,7 +159,8 @@ impl UdpStreamTask {
             let room = PIPE.min(socket.send_capacity() - socket.send_queue());
             let incoming = socket.peek(PIPE).unwrap_or_default();
             tokio::select! {
-                // What has arrived is delivered before a reset, and counts before a timeout.
+                // Poll in order: deliver received data before handling a reset, and process
+                // queued datagrams before declaring a timeout.
                 biased;
                 written = writer.write(incoming), if !incoming.is_empty() => {
                     let length = written?;

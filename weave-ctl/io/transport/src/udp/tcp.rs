@@ -12,14 +12,14 @@ use smoltcp::wire::{HardwareAddress, IPV4_HEADER_LEN, IpCidr, IpProtocol, Ipv4Pa
 
 use super::datagram::MAX_SEGMENT;
 
-/// Addresses that smoltcp sees. They are never sent.
+/// Placeholder addresses for smoltcp, which needs IP headers. They never appear on the wire.
 const LOCAL: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const REMOTE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 const PORT: u16 = 1;
 /// Size of the send buffer and of the receive buffer, in bytes.
 const WINDOW: usize = 65_535;
-/// Speed of smoltcp's clock. It turns the fixed minimum retransmission timeout of 1 s into the 200
-/// ms of Linux.
+/// Factor by which smoltcp's clock runs faster than real time. This shortens smoltcp's fixed minimum
+/// retransmission timeout of 1 s to the 200 ms that Linux uses.
 const CLOCK_RATE: u32 = 5;
 
 /// TCP connection. Times count from its creation.
@@ -105,7 +105,7 @@ fn with_ip_header(segment: &[u8]) -> Vec<u8> {
     packet.into_inner()
 }
 
-/// Network device for one call of smoltcp.
+/// In-memory network device that passes segments to and from smoltcp during one `poll`.
 #[derive(Default)]
 struct SegmentDevice {
     received: Option<Vec<u8>>,
@@ -131,7 +131,7 @@ impl Device for SegmentDevice {
         let mut capabilities = DeviceCapabilities::default();
         capabilities.medium = Medium::Ip;
         capabilities.max_transmission_unit = IPV4_HEADER_LEN + MAX_SEGMENT;
-        // UDP has a checksum, and the messages in the stream are authenticated.
+        // Skip TCP's checksum: UDP has its own, and the messages in the stream are authenticated.
         capabilities.checksum = ChecksumCapabilities::ignored();
         capabilities
     }

@@ -1,4 +1,8 @@
-//! Membership of the cluster: host keys (control.md 10) and the password (wire.md 2.12).
+//! API operations that manage the membership of the cluster: moving to host keys, inviting and
+//! revoking hosts, granting permissions (control.md 10), and changing the password (wire.md 2.12).
+//!
+//! Each request type is bound to its route and its response type by `operation!`. Keys and
+//! passwords travel as a `Secret`, which is wiped from memory on drop.
 
 use std::fmt;
 

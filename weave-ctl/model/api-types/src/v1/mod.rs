@@ -71,7 +71,7 @@ impl Method {
 pub enum Access {
     /// Every caller that the listener accepts.
     Reader,
-    /// Whoever can open the Unix socket, which belongs to the group `weave`.
+    /// Any user who can open the Unix socket, which belongs to the group `weave`.
     Operator,
     /// Root of this host.
     Root,

@@ -1,4 +1,8 @@
-//! Network policy (control.md 6.5).
+//! API operations for network policy (control.md 6.5): applying, deleting and listing documents,
+//! showing a container's rules, checking whether a connection is allowed, and listing denials.
+//!
+//! Each request type is bound to its route and its response type by `operation!`. The `text` module
+//! formats the responses for the command line.
 
 mod text;
 
@@ -209,7 +213,7 @@ pub struct CheckConnection {
 }
 
 impl CheckConnection {
-    /// Returns the request about two ends, without names or hosts.
+    /// Creates a request to check a connection between two ends, with no DNS names or hosts set.
     #[must_use]
     pub fn new(from: String, to: String, port: ProtocolPort) -> Self {
         Self {

@@ -1,4 +1,4 @@
-//! End of a restore from a backup (control.md 8.8).
+//! Confirmation that returns a host to service after it was restored from a backup (control.md 8.8).
 
 use std::fmt;
 
@@ -18,7 +18,7 @@ pub struct ConfirmRestore {
 }
 operation!(ConfirmRestore => Done, Route::post("/v1/restore/confirm", Access::Operator));
 
-/// Progress of a restored host that is still on hold. Its text says what the host waits for.
+/// Progress of a host that is paused after a restore. `Display` says what the host is waiting for.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct RestoreProgress {
@@ -29,14 +29,15 @@ pub struct RestoreProgress {
 }
 
 impl RestoreProgress {
-    /// Returns whether hosts that have not answered may use this one's addresses. If none has answered, some may have joined since
-    /// the backup.
+    /// Returns whether confirming the restore requires `--force`, because some host may have taken over
+    /// this host's addresses. That may be a known host that hasn't answered or, if no host has
+    /// answered, one that joined after the backup.
     #[must_use]
     pub fn needs_force(&self) -> bool {
         !self.awaited.is_empty() || self.answered.is_empty()
     }
 
-    /// Returns what the user can do to end the hold.
+    /// Returns what the user can do to return the host to service.
     #[must_use]
     pub fn advice(&self) -> &'static str {
         if !self.awaited.is_empty() {

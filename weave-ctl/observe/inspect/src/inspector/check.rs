@@ -1,4 +1,6 @@
-//! Verdicts for `weave policy check` (control.md 6.5).
+//! Verdicts for `weave policy check` (control.md 6.5). `Inspector::check` resolves the destination as
+//! the source container would, and asks the kernel's rules for a `ConnectionVerdict`. It consults
+//! other hosts when they know more: the source's host, or a host that publishes the destination port.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -18,6 +20,14 @@ use super::lookup::{LookupRefusal, name_rules};
 use super::{Inspector, TIMEOUT, defuse};
 use crate::messages::{InspectRequest, Outcome, Probe, RunProbe, Test};
 
+/// Another host at which a connection arrives.
+struct TargetHost {
+    /// Peer name of the host.
+    peer: String,
+    /// Source address of the connection as that host sees it.
+    source: IpAddr,
+}
+
 impl Inspector {
     /// Says whether a connection is allowed, and why.
     ///
@@ -27,7 +37,8 @@ impl Inspector {
         let mut warnings = self.0.node.policies_enforced().await?;
         self.0.host.settle().await?;
         let mut view = self.0.node.policy_view().await?;
-        // Only the source's host knows whether such an address means a container.
+        // The destination may be an address on an external network that this host hasn't joined. Only the
+        // source's host knows whether that means a container, so don't assume it does.
         view.world
             .exclude_unjoined(|address| request.to.parse() == Ok(address));
 
@@ -36,7 +47,8 @@ impl Inspector {
             None => None,
         };
         if let Some(Outcome::Failed(why)) = &outcome {
-            // This host's DNS servers may give another answer than the source's.
+            // Don't fall back to checking here if that needs the source's host or a DNS lookup: this host's
+            // DNS servers may answer differently.
             if request.from_host.is_some() || explain::addresses(&view.world, &request.to).is_err()
             {
                 return Err(RequestError::bad(format!(
@@ -98,7 +110,7 @@ impl Inspector {
         peer == self.0.host.config().name.to_string()
     }
 
-    /// As [`Self::check`], with the knowledge of this host alone.
+    /// Like `check`, but without asking the source's host.
     pub(super) async fn check_here(
         &self,
         mut world: World,
@@ -138,24 +150,8 @@ impl Inspector {
             ));
         }
 
-        // A program may use any address of a name, so one denial decides.
-        let denied = verdicts
-            .iter()
-            .filter(|(_, verdict)| verdict.denied)
-            .count();
-        let worst = verdicts
-            .into_iter()
-            .min_by_key(|(_, verdict)| !verdict.denied);
-        let (target, mut verdict) =
-            worst.ok_or_else(|| RequestError::bad(PolicyError::NoContainer(request.to.clone())))?;
-
-        if (1..targets.len()).contains(&denied) {
-            verdict.warnings.push(format!(
-                "policy denies {denied} of the {} addresses of {}, so only some connections fail",
-                targets.len(),
-                lookup.name
-            ));
-        }
+        let (target, mut verdict) = worst_verdict(verdicts, &lookup.name)
+            .ok_or_else(|| RequestError::bad(PolicyError::NoContainer(request.to.clone())))?;
         if *target != request.to {
             verdict.to = format!("{} ({})", lookup.name, verdict.to);
         }
@@ -163,26 +159,28 @@ impl Inspector {
 
         if !verdict.denied
             && let Ok(target) = target.parse()
-            && let Some(entry) = self
-                .entry_at_host(&world, [source, target], request.to_host)
+            && let Some(host) = self
+                .target_host(&world, source, target, request.to_host)
                 .await?
         {
-            self.follow_to_host(&world, entry, target, port, &mut verdict)
+            self.follow_to_host(&world, host, target, port, &mut verdict)
                 .await?;
         }
 
         Ok(verdict)
     }
 
-    /// If the target is another host, returns its peer name, and the source address that it sees.
-    async fn entry_at_host(
+    /// Returns the other host that `target` belongs to, if any. `on_weave` is that host's peer name, if
+    /// the caller already knows that `target` is its address on the weave network.
+    async fn target_host(
         &self,
         world: &World,
-        [source, target]: [IpAddr; 2],
+        source: IpAddr,
+        target: IpAddr,
         on_weave: Option<String>,
-    ) -> Result<Option<(String, IpAddr)>, RequestError> {
+    ) -> Result<Option<TargetHost>, RequestError> {
         if let Some(peer) = on_weave {
-            return Ok((!self.is_this_host(&peer)).then_some((peer, source)));
+            return Ok((!self.is_this_host(&peer)).then_some(TargetHost { peer, source }));
         }
 
         let is_known = world.host.contains(&target) || world.workload(target).is_some();
@@ -210,18 +208,26 @@ impl Inspector {
             Ok(path) if world.port_of(source).is_some() => path.source,
             _ => source,
         };
-        Ok(Some((host.name.clone(), address)))
+        Ok(Some(TargetHost {
+            peer: host.name.clone(),
+            source: address,
+        }))
     }
 
-    /// Adds a host's verdict on the containers that it publishes or exports at a port.
+    /// Asks another host about the containers behind a port that it publishes or exports, and adds its
+    /// answer to `verdict`.
     async fn follow_to_host(
         &self,
         world: &World,
-        (peer, address): (String, IpAddr),
+        host: TargetHost,
         target: IpAddr,
         port: Port,
         verdict: &mut ConnectionVerdict,
     ) -> Result<(), RequestError> {
+        let TargetHost {
+            peer,
+            source: address,
+        } = host;
         let request = CheckConnection::new(address.to_string(), target.to_string(), port.into());
         let question = InspectRequest::Probe(
             peer.clone(),
@@ -260,6 +266,29 @@ impl Inspector {
     }
 }
 
+/// Picks the verdict for a name from the verdicts for each of its addresses. A program may use any
+/// of the addresses, so a single denial decides. Returns the address along with its verdict.
+fn worst_verdict<'a>(
+    verdicts: Vec<(&'a String, ConnectionVerdict)>,
+    name: &str,
+) -> Option<(&'a String, ConnectionVerdict)> {
+    let total = verdicts.len();
+    let denied = verdicts
+        .iter()
+        .filter(|(_, verdict)| verdict.denied)
+        .count();
+    let (target, mut verdict) = verdicts
+        .into_iter()
+        .min_by_key(|(_, verdict)| !verdict.denied)?;
+
+    if (1..total).contains(&denied) {
+        verdict.warnings.push(format!(
+"policy denies {denied} of the {total} addresses of {name}, so only some connections fail"
+));
+    }
+    Some((target, verdict))
+}
+
 /// Returns whether a known container has an address on a network.
 fn is_inhabited(entry: &NetworkEntry, world: &World) -> bool {
     let subnet = IpNetwork::from(entry.network.subnet);
@@ -270,7 +299,7 @@ fn is_inhabited(entry: &NetworkEntry, world: &World) -> bool {
         .is_some()
 }
 
-/// Returns this host's networks, and those of the containers that it knows elsewhere.
+/// Returns the networks that this host enforces, plus any others on which it knows a container.
 fn with_containers(networks: &Networks, world: &World) -> Networks {
     let entries = networks
         .disjoint()
@@ -278,7 +307,7 @@ fn with_containers(networks: &Networks, world: &World) -> Networks {
     Networks::new(networks.pool(), networks.ipv6(), entries.cloned().collect())
 }
 
-/// Corrects which ends run elsewhere in the verdict of another host.
+/// Converts another host's verdict to this host's point of view, by updating which ends are remote.
 fn seen_from_here(mut verdict: ConnectionVerdict, world: &World) -> ConnectionVerdict {
     for side in &mut verdict.sides {
         let mut local = world.ports.values().flat_map(|port| &port.workload);

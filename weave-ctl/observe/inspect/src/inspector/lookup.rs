@@ -1,7 +1,10 @@
-//! The lookup that a container would make before it connects. Egress rules by name depend on it.
+//! Simulates the DNS lookup that a container would make before it connects. `weave policy check`
+//! needs this because egress rules can allow a destination by name, and only take effect once the
+//! container has looked that name up. `Inspector::look_up` returns a `DestinationLookup`.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict};
 use weave_common::policy::UDP;
@@ -23,21 +26,21 @@ use crate::probe::{self, ContainerResolver, MAX_ADDRESSES};
 const MAX_NAMES: usize = 64;
 const OTHER_DNS: &str = "a rule has this name, but the container does not ask WeaveDNS: start it with --net=weave, or with $(weave dns-args)";
 
-/// Result of such a lookup.
+/// Result of looking up the destination of a connection.
 pub(super) struct DestinationLookup {
     /// Name as the user has written it, in lower case.
     pub(super) name: String,
-    /// Container or addresses to check, or the rule that keeps the source from finding any.
+    /// The container or addresses to check, or the reason why policy blocks the lookup.
     pub(super) targets: Result<Vec<String>, LookupRefusal>,
-    /// Results that the source's rules have names for.
+    /// Results of the lookup whose names appear in the source's egress rules.
     pub(super) resolutions: Vec<NameResolution>,
-    /// Whether the cluster has the name, but the source's label does not.
+    /// Whether the name exists in the cluster, but the source's `weave.egress` label doesn't list it.
     is_withheld: bool,
     /// Reason why a rule for the name has no effect.
     hint: Option<String>,
 }
 
-/// Reason why policy keeps a container from looking a name up, for people.
+/// Human-readable reason why policy prevents a container from looking up a name.
 pub(super) struct LookupRefusal {
     pub(super) reason: String,
     pub(super) advice: Option<String>,
@@ -53,7 +56,7 @@ impl LookupRefusal {
 }
 
 impl DestinationLookup {
-    /// Adds what the verdict on an address does not tell.
+    /// Adds the hints and warnings about the name to a verdict that was made for an address.
     pub(super) fn annotate(&self, verdict: &mut ConnectionVerdict) {
         if let Some(side) = verdict.sides.first_mut().filter(|side| side.denied) {
             side.near_miss = self.hint.clone().or(side.near_miss.take());
@@ -92,6 +95,26 @@ fn outside(address: IpAddr, name: &str) -> NameResolution {
     }
 }
 
+/// Returns the name that the source looks up for a request, in lower case and without a final dot.
+fn queried_name(request: &CheckConnection) -> String {
+    let name = request.names.first().unwrap_or(&request.to);
+    name.trim_end_matches('.').to_ascii_lowercase()
+}
+
+/// Returns a hint if a rule for `name` has no effect because a target's address is private.
+fn private_address_hint(
+    world: &World,
+    source: IpAddr,
+    targets: &[String],
+    name: &str,
+    port: Port,
+) -> Option<String> {
+    targets
+        .iter()
+        .filter_map(|target| target.parse().ok())
+        .find_map(|address| world.private_address_hint(source, &outside(address, name), port))
+}
+
 impl Inspector {
     /// Finds the destination of a request as the container at `source` would.
     pub(super) async fn look_up(
@@ -101,12 +124,8 @@ impl Inspector {
         request: &CheckConnection,
     ) -> Result<DestinationLookup, RequestError> {
         let CheckConnection { to, names, .. } = request;
-        let rules = std::sync::Arc::new(name_rules(world, source));
-        let name = names
-            .first()
-            .unwrap_or(to)
-            .trim_end_matches('.')
-            .to_ascii_lowercase();
+        let rules = Arc::new(name_rules(world, source));
+        let name = queried_name(request);
         let known = explain::addresses(world, to);
         let resolver = if known.is_err() || rules.has_names() {
             self.resolver_of(world, source)
@@ -116,14 +135,7 @@ impl Inspector {
             None
         };
 
-        let in_cluster = |name: &String| {
-            self.0
-                .dns
-                .iter()
-                .flat_map(|dns| dns.resolve_locally(source, &rules, name))
-                .collect::<Vec<_>>()
-        };
-        let local = in_cluster(&name);
+        let local = self.resolve_in_cluster(source, &rules, &name);
         let is_listed = rules.may_resolve(&name)
             || local
                 .iter()
@@ -141,7 +153,7 @@ impl Inspector {
                     .iter()
                     .take(MAX_NAMES)
                     .chain([to])
-                    .flat_map(in_cluster);
+                    .flat_map(|name| self.resolve_in_cluster(source, &rules, name));
                 resolutions.extend(all.filter(|resolution| targets.contains(&resolution.address)));
                 Ok(vec![to.clone()])
             }
@@ -172,13 +184,8 @@ impl Inspector {
             resolutions.clear();
             hint = Some(OTHER_DNS.to_owned());
         } else if local.is_empty() {
-            let mut addresses = targets
-                .iter()
-                .flatten()
-                .filter_map(|target| target.parse().ok());
-            hint = addresses.find_map(|address| {
-                world.private_address_hint(source, &outside(address, &name), request.port.into())
-            });
+            let found = targets.as_deref().unwrap_or_default();
+            hint = private_address_hint(world, source, found, &name, request.port.into());
         }
 
         Ok(DestinationLookup {
@@ -190,8 +197,22 @@ impl Inspector {
         })
     }
 
-    /// Returns the rule that explains why a container has got no address for a name outside the
-    /// cluster, if there is one.
+    /// Looks a name up in WeaveDNS's own zone, as the container at `source` would.
+    fn resolve_in_cluster(
+        &self,
+        source: IpAddr,
+        rules: &Arc<NameRules>,
+        name: &str,
+    ) -> Vec<NameResolution> {
+        self.0
+            .dns
+            .iter()
+            .flat_map(|dns| dns.resolve_locally(source, rules, name))
+            .collect()
+    }
+
+    /// If policy is the reason why a container got no address for a name outside the cluster, returns
+    /// the explanation.
     async fn refusal(
         &self,
         world: &World,
@@ -202,7 +223,7 @@ impl Inspector {
         let rules = name_rules(world, source);
         if !name.contains('.') {
             let full_name = resolver.and_then(|own| self.unlisted_full_name(own, &rules, name));
-            // A single label is most likely a mistyped container.
+            // A name without dots is most likely a mistyped container name, so don't blame policy.
             if full_name.is_none() && rules.may_resolve(name) {
                 return None;
             }
@@ -229,7 +250,8 @@ impl Inspector {
             });
         }
 
-        // These servers get the queries through the container's own interfaces.
+        // Find the DNS servers that the container's queries must reach through its own interfaces, where
+        // policy may block them.
         let servers = if !asks_us {
             resolver?
                 .servers
@@ -268,7 +290,8 @@ impl Inspector {
         let (mut resolver, ns) = self.resolver_of(world, source).await?;
         let all = std::mem::take(&mut resolver.servers);
         for server in &all {
-            // A denied query would count as the container's attempt.
+            // Only query servers that policy allows. A denied query would be recorded as an attempt by the
+            // container.
             if self.may_query(world, source, server).await {
                 resolver.servers.push(*server);
             }
@@ -285,8 +308,8 @@ impl Inspector {
         Some(resolver.look_up(&ns, name, LookupMode::DryRun).await)
     }
 
-    /// Returns the first name in a search domain that a sandbox tries for a short name, and that
-    /// its label refuses.
+    /// Expands a short name with the container's search domains, and returns the first result outside
+    /// the cluster that its `weave.egress` label doesn't allow.
     fn unlisted_full_name(
         &self,
         resolver: &ContainerResolver,
@@ -316,8 +339,8 @@ impl Inspector {
         verdict.is_ok_and(|verdict| !verdict.denied)
     }
 
-    /// Returns the settings and the namespace of a container on this host. A namespace without a
-    /// process has no settings.
+    /// Returns the resolver settings and the network namespace of a container on this host. Returns
+    /// `None` for a namespace without a process, as there are no files to read the settings from.
     async fn resolver_of(
         &self,
         world: &World,
@@ -331,7 +354,8 @@ impl Inspector {
         Some((ContainerResolver::of(Some(container)).await.ok()?, ns))
     }
 
-    /// Returns whether WeaveDNS gets the queries of a container, as far as its settings are known.
+    /// Returns whether a container sends its queries to WeaveDNS. This is assumed if its settings are
+    /// unknown.
     fn is_asked_by(&self, world: &World, resolver: Option<&ContainerResolver>) -> bool {
         self.0.dns.is_some()
             && resolver

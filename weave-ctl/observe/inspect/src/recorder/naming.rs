@@ -1,4 +1,5 @@
-//! Names and rules for the counts of the kernel, which has only addresses. No I/O.
+//! Turns the kernel's counts, which only have addresses, into `FlowAggregate`s. `NamingContext` names
+//! both ends, and finds the policy rule that explains a denial. This module does no I/O.
 
 use std::net::IpAddr;
 
@@ -18,9 +19,10 @@ use crate::messages::{End, FlowAggregate, Kind};
 const NO_RULE: &str = "no rule denies it now; the policy has changed, or one end had just started and its labels were not known yet";
 const EXPIRED: &str = "no rule denies its name now; the policy has changed, or the client has used an address that has expired";
 
-/// Everything that gives addresses their names.
+/// The information that is needed to name addresses.
 pub(super) struct NamingContext<'a> {
-    /// Containers now and as of the previous reading, for those that have just ended.
+    /// The current containers, and those as of the previous reading. The latter are needed to name
+    /// containers that have just stopped.
     pub(super) worlds: [&'a World; 2],
     /// Nickname of this host.
     pub(super) host: &'a str,
@@ -81,7 +83,7 @@ impl NamingContext<'_> {
             .collect()
     }
 
-    /// Returns the aggregate of queries that no connection shows.
+    /// Returns an aggregate for DNS queries that aren't reflected in any connection.
     pub(super) fn queries(&self, queries: &UnreportedQueries) -> FlowAggregate {
         let workload = self
             .worlds
@@ -118,7 +120,8 @@ impl NamingContext<'_> {
         let why = self.objection(counted);
         let is_audit = why.as_ref().is_some_and(Ruling::is_audit);
 
-        // No port counts what this host drops in front of a published port or behind a service.
+        // In front of a published port or behind a service, the host drops packets where no container's port
+        // counts them. So infer the drop: a rule denies the traffic, and nothing was ever accepted.
         let is_judged_by_host = counted.is_forwarded
             || remote.kind == Kind::Host
             || (counted.is_at_client()
@@ -143,7 +146,8 @@ impl NamingContext<'_> {
         };
         let mut port = counted.port();
 
-        // The server's port sees nothing of a client that is dropped in front of it.
+        // If the client was dropped in front of a published port, the server's port counted nothing. Name
+        // the server here, so that the denial is shown against it.
         if is_dropped
             && !counted.is_denied()
             && let Some((server, target)) = world.published_at(counted.remote(), port)
@@ -172,8 +176,8 @@ impl NamingContext<'_> {
         }
     }
 
-    /// Returns the Service that a client has called. Its port counts allowed packets before
-    /// kube-proxy translates them, but denied ones afterwards.
+    /// Returns the Kubernetes Service that a client has called. Only allowed packets can match, because
+    /// they are counted before kube-proxy translates them, and denied ones afterwards.
     fn service(&self, counted: &UnnamedCounts) -> Option<&ServiceFrontend> {
         let [world, _] = self.worlds;
         if !counted.is_at_client() || counted.is_denied() {
@@ -193,8 +197,8 @@ impl NamingContext<'_> {
 
     fn local_end(&self, counted: &UnnamedCounts, other: Kind) -> End {
         if let Some(ProbeSender::Host(address)) = counted.probe {
-            // The server's host counts the same connection, and knows only its own addresses as a
-            // host's.
+            // Name the sender as the server's host will, so that the two counts merge. That host recognises
+            // only its own addresses as a host's, and shows any other as an outside address.
             let [world, _] = self.worlds;
             let end = match world.port_of(counted.remote()) {
                 Some(_) => End::named(Kind::Host, &self.host),
@@ -211,7 +215,8 @@ impl NamingContext<'_> {
             let primary = world.ports.get(&ifindex)?.secondary.as_ref()?.primary?;
             world.ports.get(&primary)?.addresses.first().copied()
         });
-        // Another container counts the same traffic by the address that it sees.
+        // Normally identify a container by its primary address. But if the other end is a container too,
+        // use this interface's address, because that is what the other end's count has.
         let address = match primary {
             Some(_) if other != Kind::Container => primary,
             _ => self.own_address(counted),
@@ -292,7 +297,8 @@ impl NamingContext<'_> {
         };
 
         match own_objection {
-            // The server's objection counts if its host does not tell of the aggregate.
+            // The client's rules allow the traffic, so look for a rule of the server that denies it. That is
+            // used if the server's host doesn't report this aggregate itself.
             None if counted.is_at_client() && !counted.is_denied() => {
                 explain::later_objection(world, ends, counted.port())
             }

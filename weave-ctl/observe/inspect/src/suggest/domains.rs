@@ -13,13 +13,13 @@ use crate::messages::{End, FlowAggregate, Kind};
 const MAX_ITEMS: usize = 25;
 
 impl End {
-    /// Returns whether a rule can allow it by its name. The client chooses that name, and must not
-    /// get a wildcard for it.
+    /// Returns whether a rule can allow this end by its domain name. Names with `*` are refused, because
+    /// the client chooses the name and could otherwise obtain a wildcard rule.
     pub(super) fn is_public_domain(&self) -> bool {
         self.address.is_none() && self.is_valid_domain()
     }
 
-    /// Returns whether it is the name of SRV records, which has no addresses (RFC 2782).
+    /// Returns whether this end is the name of an SRV record, which has no addresses (RFC 2782).
     pub(super) fn is_service_record(&self) -> bool {
         self.kind == Kind::Domain && self.name.starts_with('_')
     }
@@ -31,9 +31,9 @@ impl End {
     }
 }
 
-/// Returns the documents that let a service reach these ports, by domain name. A NetworkPolicy
-/// can't name domains, and overrules the tier `Baseline`. So they have the last priority of the
-/// tier `Admin`, where earlier Deny rules still win.
+/// Returns the documents that let a service reach these ports by domain name. A NetworkPolicy can't
+/// name domains, so these are ClusterNetworkPolicies. They use the tier `Admin`, because the service's
+/// NetworkPolicy would override `Baseline`, and the last priority, so that other Deny rules still win.
 pub(super) fn documents(
     name: &str,
     namespace: &str,
@@ -115,8 +115,8 @@ pub(super) fn labels(subjects: &[&End], aggregates: &[FlowAggregate]) -> BTreeMa
 /// Returns the entries of the label that allow an aggregate.
 fn entries(FlowAggregate { from, to, port, .. }: &FlowAggregate) -> Vec<String> {
     let mut destinations = Vec::new();
-    // DNS servers get no entry: WeaveDNS asks on behalf of a sandbox, and another server would let
-    // it leak data in any name.
+    // Never list a DNS server. WeaveDNS resolves names on behalf of a sandboxed container, and access to
+    // another server would let the container leak data through arbitrary queries.
     if port.number == weave_dns_server::server::PORT && !to.is_service_record() {
         return destinations;
     }

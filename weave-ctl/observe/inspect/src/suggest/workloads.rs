@@ -1,5 +1,5 @@
-//! Selectors that keep apart what the user keeps apart, such as two installations of one
-//! application.
+//! Chooses label selectors that distinguish similar workloads, such as two installations of the same
+//! application, so that a suggested policy doesn't mix them up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use weave_policy::workload::Labels;
 
 use crate::messages::End;
 
-/// One container for each set of lasting labels, by namespace.
+/// The distinct workloads in each namespace: one container for each set of stable labels.
 pub(super) struct Workloads<'a>(BTreeMap<&'a str, BTreeMap<Labels, &'a End>>);
 
 impl End {
@@ -43,7 +43,7 @@ impl<'a> Workloads<'a> {
             .collect()
     }
 
-    /// Returns the end with those labels added to its selector that tell it from other workloads.
+    /// Returns `end` with its selector extended by the labels that distinguish it from other workloads.
     pub(super) fn narrowed(&self, end: &End) -> End {
         let mut narrowed = end.clone();
         if end.labels.is_empty() {

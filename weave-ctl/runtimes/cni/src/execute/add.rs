@@ -1,4 +1,6 @@
-//! The command ADD (control.md 5.4).
+//! The CNI command ADD, which attaches a container (control.md 5.4). It validates the requested
+//! subnet and addresses, gives the bridge a gateway address if needed, has the container's interface
+//! created with its routes, and returns an `AddResult`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -51,7 +53,8 @@ fn invalid(text: String) -> CniError {
     CniErrorCode::Config.error(text)
 }
 
-/// Checks the addresses of a request before the bridge gets one for it.
+/// Checks that the request's subnet, addresses and gateways are usable. This must happen before the
+/// bridge is given an address for the request.
 fn check_values(
     ipam: Option<&Ipam>,
     subnet: Option<Cidr>,
@@ -64,7 +67,7 @@ fn check_values(
         .try_for_each(usable::interface_address)?;
 
     let routes = ipam.iter().flat_map(|ipam| ipam.routes.iter().flatten());
-    // To the kernel, the unspecified address means a route without a gateway.
+    // Allow the unspecified address as a gateway: to the kernel it means a route without one.
     let gateway = ipam.and_then(|ipam| ipam.gateway);
     let mut gateways = routes.filter_map(|route| route.gw).chain(gateway);
     gateways.try_for_each(usable::host_or_all)
@@ -119,7 +122,8 @@ impl Cni {
         network: Option<&NetworkName>,
     ) -> Result<(), CniError> {
         let networks = self.endpoints.control().node.networks();
-        // A subnet that spans the pool is served from the default subnet.
+        // If the subnet contains the whole pool, addresses are allocated from the default subnet instead, so
+        // the subnet itself needs no check.
         let spanned = self.pool_within(subnet);
         let mut all: Vec<_> = chosen.iter().map(IpNetwork::ip).collect();
         if spanned.is_none() {
@@ -142,15 +146,7 @@ impl Cni {
     ) -> Result<AddResult, CniError> {
         let settings = self.endpoints.settings();
         let ipam = request.config.ipam.as_ref();
-        let default = settings.default_subnet.ok_or_else(|| {
-            CniErrorCode::Other
-                .error("address allocation is disabled (launch --ipalloc-range=\"\")")
-        })?;
-        let subnet = request.config.subnet()?.unwrap_or(default);
-        let chosen = self.chosen_addresses(request, subnet)?;
-        check_values(ipam, Some(subnet).filter(|own| *own != default), &chosen)
-            .map_err(|why| invalid(why.to_string()))?;
-        self.check_membership(subnet, &chosen, network)?;
+        let (subnet, chosen) = self.validate(request, network)?;
 
         let mtu = request.config.mtu.unwrap_or(0);
         let range = if ipv6::is_mtu_sufficient(mtu) {
@@ -177,19 +173,11 @@ impl Cni {
         let ns = self.open_namespace(root, &request.netns)?;
         let mut record = self.describe(request, &ns).await?;
 
-        // The name may belong to another interface of the container, or to a container with a
-        // similar ID. The lock keeps concurrent calls from choosing it too.
+        // Keep the port's name locked until the end, so that concurrent calls can't choose it too.
         let name_lock = self.endpoints.try_lock(&record.port);
-        let has_name = |other: &Record| other.port == record.port && other.owner != record.owner;
-        let holders = self.endpoints.records(has_name).await;
-        if name_lock.is_none()
-            || !holders.is_empty()
-            || self
-                .endpoints
-                .netlink()
-                .find_link(&record.port)
-                .await?
-                .is_some()
+        if self
+            .is_port_name_taken(&record, name_lock.is_some())
+            .await?
         {
             record.port = request.attachment.other_port();
         }
@@ -207,13 +195,7 @@ impl Cni {
         let ipam = ipam.cloned();
         let through = gateways.clone();
         let plan = move |addresses: &[IpNetwork]| {
-            plan_routes(ipam.as_ref(), &ipv6::complete(range, addresses), &through)
-                .into_iter()
-                .map(|route| weave_netlink::routes::Route {
-                    destination: (route.dst.network(), route.dst.prefix()),
-                    gateway: route.gw,
-                })
-                .collect()
+            kernel_routes(ipam.as_ref(), &ipv6::complete(range, addresses), &through)
         };
 
         let attaching = slot.attach(weave_endpoints::InterfaceRequest {
@@ -224,18 +206,7 @@ impl Cni {
             ..record.into()
         });
         let record = attaching.await?.log();
-
-        if request.addresses.is_empty()
-            && request.annotated().is_some()
-            && !settings.allows_ip_annotation
-        {
-            CHOSEN_ADDRESS.record(
-                &record.port,
-                Err(format!(
-                    "the annotation {ANNOTATION} is ignored without --ip-annotation"
-                )),
-            );
-        }
+        self.report_ignored_annotation(request, &record.port);
 
         let interface = ResultInterface {
             host_end: record.port.clone(),
@@ -247,9 +218,57 @@ impl Cni {
         Ok(result(request, &addresses, &gateways, Some(interface)))
     }
 
-    /// Returns the addresses that the runtime or the pod has chosen. Network policy on all hosts
-    /// takes an address for its pod, so a pod's author chooses only with the operator's consent,
-    /// and only within `subnet`.
+    /// Validates a request, and returns its subnet and the addresses that were chosen explicitly.
+    fn validate(
+        &self,
+        request: &CniRequest,
+        network: Option<&NetworkName>,
+    ) -> Result<(Cidr, Vec<IpNetwork>), CniError> {
+        let default = self.endpoints.settings().default_subnet.ok_or_else(|| {
+            CniErrorCode::Other
+                .error("address allocation is disabled (launch --ipalloc-range=\"\")")
+        })?;
+        let subnet = request.config.subnet()?.unwrap_or(default);
+        let chosen = self.chosen_addresses(request, subnet)?;
+
+        let ipam = request.config.ipam.as_ref();
+        check_values(ipam, Some(subnet).filter(|own| *own != default), &chosen)
+            .map_err(|why| invalid(why.to_string()))?;
+        self.check_membership(subnet, &chosen, network)?;
+
+        Ok((subnet, chosen))
+    }
+
+    /// Returns whether the name of a record's port is in use. It may belong to another interface of the
+    /// container, or to a container with a similar ID. `has_lock` is whether the caller could lock it.
+    async fn is_port_name_taken(&self, record: &Record, has_lock: bool) -> Result<bool, CniError> {
+        let others = self
+            .endpoints
+            .records(|other: &Record| other.port == record.port && other.owner != record.owner)
+            .await;
+        if !has_lock || !others.is_empty() {
+            return Ok(true);
+        }
+
+        let link = self.endpoints.netlink().find_link(&record.port).await?;
+        Ok(link.is_some())
+    }
+
+    /// Records a problem if the pod asks for an address with an annotation, but this host doesn't allow
+    /// that.
+    fn report_ignored_annotation(&self, request: &CniRequest, port: &str) {
+        if request.addresses.is_empty()
+            && request.annotated().is_some()
+            && !self.endpoints.settings().allows_ip_annotation
+        {
+            let reason = format!("the annotation {ANNOTATION} is ignored without --ip-annotation");
+            CHOSEN_ADDRESS.record(port, Err(reason));
+        }
+    }
+
+    /// Returns the addresses that the runtime or the pod has chosen. Network policy identifies pods by
+    /// their addresses, so a pod's author may only choose one if the operator allows it, and only within
+    /// `subnet`.
     fn chosen_addresses(
         &self,
         request: &CniRequest,
@@ -266,15 +285,18 @@ impl Cni {
         }
 
         let chosen: Vec<IpNetwork> = self.with_prefixes(&annotated?, subnet)?;
-        // A named network may later be created around an address of the pool.
+        // Keep annotated addresses out of the pool, because a named network could later be created around
+        // them.
         let subnet = match self.pool_within(subnet) {
             Some(_) => self.endpoints.settings().default_subnet.unwrap_or(subnet),
             None => subnet,
         };
 
-        let is_inside =
-            |ip: &IpAddr| matches!(*ip, IpAddr::V4(ip) if subnet.range().contains(ip.into()));
-        match chosen.iter().map(IpNetwork::ip).find(|ip| !is_inside(ip)) {
+        let outside = chosen
+            .iter()
+            .map(IpNetwork::ip)
+            .find(|ip| !matches!(*ip, IpAddr::V4(ip) if subnet.range().contains(ip.into())));
+        match outside {
             Some(outside) => Err(invalid(format!(
                 "{ANNOTATION}: {outside} is outside {subnet}"
             ))),
@@ -297,15 +319,11 @@ impl Cni {
         let [ingress, egress] = config.bandwidth().map(|(rate, burst)| {
             BandwidthLimit::new(rate, burst).map_err(|why| invalid(format!("bandwidth: {why}")))
         });
-        let parse =
-            |text| parse_mac(text).ok_or_else(|| invalid(format!("invalid MAC address {text:?}")));
-        // podman adds the short ID to the aliases; users did not ask for that name.
-        let is_chosen = |alias: &&String| alias.len() != 12 || !id.starts_with(*alias);
 
         let mut container = EndpointContainer {
             id: id.clone(),
             name: name.clone().unwrap_or_else(|| format!("{id:.12}")),
-            aliases: request.aliases.iter().filter(is_chosen).cloned().collect(),
+            aliases: chosen_aliases(request),
             namespace: Some(SavedNamespace::of(ns, &request.netns).await?),
             limits: Some(BandwidthLimits {
                 ingress: ingress?,
@@ -327,7 +345,8 @@ impl Cni {
         }
 
         let is_podman = uid.is_none() && (namespace.is_none() || namespace == name);
-        // The author of a pod can pass labels to the plugin.
+        // Only honour this label for podman. In Kubernetes, a pod's author can pass labels to the plugin, and
+        // must not be able to widen the pod's own source addresses.
         if is_podman
             && !settings.is_kubernetes
             && let Some(sources) = config.labels().get(sources::LABEL)
@@ -354,7 +373,7 @@ impl Cni {
             container,
             interface: attach::Interface {
                 name: request.attachment.ifname.clone(),
-                mac: request.mac.as_deref().map(parse).transpose()?,
+                mac: request.mac.as_deref().map(parse_chosen_mac).transpose()?,
                 substitute_mac: None,
                 mtu: config.mtu.unwrap_or(0),
                 hairpin: config.hairpin_mode.unwrap_or(true),
@@ -374,7 +393,7 @@ impl Cni {
         })
     }
 
-    /// Gets the addresses for an interface that another plugin makes.
+    /// Allocates or claims the addresses for an interface that another plugin creates.
     async fn take_addresses(
         &self,
         slot: EndpointSlot,
@@ -493,6 +512,21 @@ impl Cni {
     }
 }
 
+/// Returns the container's aliases, except for its short ID, which podman adds without being asked.
+fn chosen_aliases(request: &CniRequest) -> Vec<String> {
+    let id = &request.attachment.container;
+    request
+        .aliases
+        .iter()
+        .filter(|alias| alias.len() != 12 || !id.starts_with(*alias))
+        .cloned()
+        .collect()
+}
+
+fn parse_chosen_mac(text: &str) -> Result<[u8; 6], CniError> {
+    parse_mac(text).ok_or_else(|| invalid(format!("invalid MAC address {text:?}")))
+}
+
 /// Returns the gateway of the same family as an address.
 fn gateway_of(gateways: &[IpAddr], address: IpNetwork) -> Option<IpAddr> {
     let mut all = gateways.iter().copied();
@@ -509,6 +543,21 @@ fn plan_routes(ipam: Option<&Ipam>, addresses: &[IpNetwork], gateways: &[IpAddr]
         .collect()
 }
 
+/// Returns the result of `plan_routes` in the form that is installed in the kernel.
+fn kernel_routes(
+    ipam: Option<&Ipam>,
+    addresses: &[IpNetwork],
+    gateways: &[IpAddr],
+) -> Vec<weave_netlink::routes::Route> {
+    plan_routes(ipam, addresses, gateways)
+        .into_iter()
+        .map(|route| weave_netlink::routes::Route {
+            destination: (route.dst.network(), route.dst.prefix()),
+            gateway: route.gw,
+        })
+        .collect()
+}
+
 fn result(
     request: &CniRequest,
     addresses: &[IpNetwork],
@@ -517,7 +566,8 @@ fn result(
 ) -> AddResult {
     let config = &request.config;
     let ipam = request.config.ipam.as_ref();
-    // Weave Net did not report the default route that it added itself.
+    // Up to CNI 0.3.0, only report routes that were configured explicitly. This matches Weave Net, which
+    // didn't report the default route that it added.
     let shows_routes = ipam.is_some_and(|ipam| ipam.routes.is_some())
         || (interface.is_some() && request.version > CniVersion::V0_3_0);
     let previous = if request.only_address {

@@ -14,8 +14,8 @@ use super::Cni;
 use crate::error::{CniError, CniErrorCode};
 use crate::request::CniRequest;
 
-/// Interval between checks for gateways without containers. A gateway goes at the second check that
-/// finds it unused.
+/// Interval between checks for gateways without containers. A gateway is removed by the second check
+/// that finds it unused.
 const INTERVAL: Duration = Duration::from_secs(3);
 /// Time after which an address of the host that isn't on the bridge is released. Until then, `weave
 /// expose` may be about to add it.
@@ -30,7 +30,7 @@ impl Cni {
         let node = &self.endpoints.control().node;
         node.started().await?;
 
-        // `weave-ipam` receives the options of another plugin.
+        // Ignore the network options for `weave-ipam`, because they belong to the plugin that calls it.
         if request.only_address {
             return Ok(None);
         }
@@ -38,7 +38,8 @@ impl Cni {
             return Ok(None);
         };
 
-        // Without a subnet, a host that still uses a superseded network would get that one again.
+        // Ask for the active network's subnet explicitly. Otherwise a host that still uses a superseded
+        // network of the same name would get that one again.
         let active = node
             .networks()
             .named(spec.name.as_str())
@@ -50,12 +51,12 @@ impl Cni {
             .await
         {
             Err(weave_node::RequestError::BadRequest(why)) => Err(CniErrorCode::Config.error(why)),
-            held => Ok(Some(held?)),
+            network => Ok(Some(network?)),
         }
     }
 
-    /// Removes the gateways of named networks that have no container on this host any more, because
-    /// any address keeps its network in existence. Never returns.
+    /// Periodically removes the gateways of named networks that no longer have a container on this host.
+    /// A gateway's address would otherwise keep its network in existence. Never returns.
     pub async fn collect_gateways(self) {
         let mut unused = BTreeMap::new();
         loop {
@@ -67,8 +68,8 @@ impl Cni {
         }
     }
 
-    /// Returns since when the host's addresses on named networks have had no containers, and
-    /// removes those that are due.
+    /// Removes this host's addresses on named networks that have been without containers for long enough.
+    /// Returns the other unused addresses, each with the time since when it has been unused.
     async fn check_gateways(
         &self,
         earlier: &BTreeMap<Cidr, Instant>,

@@ -1,4 +1,6 @@
-//! Reads the engine's database, which describes a starting container before the API does.
+//! Reads the Docker engine's network database, which describes a starting container before the API
+//! does. The engine keeps the file locked, so it is searched as text for the JSON entries that map
+//! endpoints to network namespaces, and namespaces to containers.
 //!
 //! Docker calls a network namespace a *sandbox*. In this file, that word has nothing to do with the
 //! label `weave.egress`.
@@ -26,11 +28,11 @@ use crate::{DockerContainer, EngineUrl, NoEngine, availability, client};
 const DATABASE: &str = "network/files/local-kv.db";
 /// Number of bytes of the database that are searched.
 const MAX_DATABASE: u64 = 64 << 20;
-/// Number of times that the database is read. A concurrent write can move an entry behind the
-/// reader.
+/// Number of times that the database is searched before giving up. One reading can miss an entry that a
+/// concurrent write moves.
 pub(super) const ATTEMPTS: usize = 3;
 
-/// Age up to which a database is taken to be in use without asking the engine.
+/// A database that was written within this time is assumed to be in use, without asking the engine.
 const RECENT: Duration = Duration::from_secs(10);
 
 /// Relevant part of the response to `GET /info`.
@@ -58,8 +60,15 @@ struct SavedEndpoint {
     sandbox: String,
 }
 
-/// Returns the engine's data directory: the one among `known` whose database was written last, or
-/// else what the engine says.
+/// The container that owns a sandbox.
+struct SandboxOwner {
+    id: String,
+    /// Path of the container's network namespace.
+    netns_path: String,
+}
+
+/// Returns the engine's data directory. This is the one among `known` whose database was written most
+/// recently, or else the one that the engine reports.
 pub(crate) async fn current_data_root(
     known: BTreeSet<PathBuf>,
     docker: Option<&EngineUrl>,
@@ -69,8 +78,8 @@ pub(crate) async fn current_data_root(
         .filter_map(|root| Some((root.join(DATABASE).metadata().ok()?.modified().ok()?, root)))
         .max();
 
-    // A database that has not been written for a while may have been left behind by a move of the
-    // directory.
+    // A database that hasn't been written for a while may be left over from before the data directory was
+    // moved. In that case ask the engine, provided that it answers.
     match latest {
         Some((time, root))
             if !time.elapsed().is_ok_and(|age| age > RECENT) || !availability::is_serving() =>
@@ -112,20 +121,21 @@ pub(crate) async fn container_with(
     let found = spawn_blocking(move || owner_of_endpoint(&database(&path)?, address, mac)).await?;
 
     match found {
-        Some((id, netns_path)) => container_in(root, id, netns_path).await.map(Some),
+        Some(SandboxOwner { id, netns_path }) => container_in(root, id, netns_path).await.map(Some),
         None => Ok(None),
     }
 }
 
-/// Returns the ID of the container with this endpoint, and the path of its namespace.
-fn owner_of_endpoint(database: &[u8], address: Cidr, mac: Mac) -> Option<(ContainerId, String)> {
+/// Returns the container whose endpoint has this IP address and MAC address.
+fn owner_of_endpoint(database: &[u8], address: Cidr, mac: Mac) -> Option<SandboxOwner> {
     let mut matching = endpoints(database);
     matching.retain(|endpoint| {
         let saved = &endpoint.ep_iface;
         network(&saved.addr) == Some(address.into()) && parse_mac(&saved.mac) == Some(mac)
     });
 
-    // If the user has chosen both addresses, the database may still have copies of earlier runs.
+    // If the user has fixed both addresses, stale entries from earlier runs can match too. So give up unless
+    // exactly one sandbox matches.
     let sandboxes: BTreeSet<String> = matching
         .into_iter()
         .map(|endpoint| endpoint.sandbox)
@@ -133,7 +143,10 @@ fn owner_of_endpoint(database: &[u8], address: Cidr, mac: Mac) -> Option<(Contai
     let [sandbox] = <[String; 1]>::try_from(sandboxes.into_iter().collect::<Vec<_>>()).ok()?;
 
     let path = super::starting::namespace_path(&sandbox);
-    Some((ContainerId::new(owner(database, &path)?), path))
+    Some(SandboxOwner {
+        id: ContainerId::new(owner(database, &path)?),
+        netns_path: path,
+    })
 }
 
 /// Returns the IDs of the containers in the database below `root`, by the file names of their
@@ -241,7 +254,8 @@ fn endpoints(database: &[u8]) -> Vec<SavedEndpoint> {
     let mut all = Vec::new();
 
     for start in memmem::find_iter(database, r#""ep_iface":{"#) {
-        // The keys of an entry are sorted, so the rest of it is an object with both fields.
+        // An entry's keys are sorted, so `sandbox` comes after `ep_iface`. Adding an opening brace turns the rest
+        // of the entry into a JSON object with both fields.
         let rest = b"{".chain(database.get(start..).unwrap_or_default());
         all.extend(SavedEndpoint::deserialize(
             &mut serde_json::Deserializer::from_reader(rest),
@@ -290,12 +304,12 @@ fn split_digits(text: &[u8], count: usize) -> Option<(&[u8], &[u8])> {
         .then_some((digits, rest))
 }
 
-/// Returns the ID of the container that has a sandbox, whose path ends in the first 12 digits of
-/// its random ID.
+/// Returns the ID of the container that owns a sandbox. `sandbox` is the path of its namespace, which
+/// ends in the first 12 digits of the sandbox's random ID.
 ///
-/// The engine locks the database, so its JSON values are searched as text. Outdated copies do no
-/// harm, as a sandbox never changes its container. No name or label can pose as an entry, as its
-/// quotes would be escaped.
+/// The engine locks the database, so its JSON values are searched as text. Outdated copies do no harm,
+/// because a sandbox never changes its container. A name or label can't be mistaken for an entry,
+/// because its quotes would be escaped.
 fn owner<'a>(database: &'a [u8], sandbox: &str) -> Option<&'a str> {
     let prefix = sandbox.rsplit('/').next()?;
     let beginning = format!(r#"{{"ID":"{prefix}"#);
@@ -337,9 +351,11 @@ mod tests {
             forged,
         ]
         .join("\0");
+
         let owner_of =
             |name: &str| owner(database.as_bytes(), &format!("/run/docker/netns/{name}"));
         assert_eq!(owner_of("111111111111"), Some("a".repeat(64).as_str()));
+
         for name in [
             "222222222222",
             "333333333333",

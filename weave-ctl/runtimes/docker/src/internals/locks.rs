@@ -1,5 +1,5 @@
-//! Finds the container that Docker is starting, while it has not even saved a network namespace for
-//! it: the engine locks that container, so it is the one that cannot be inspected.
+//! Identifies the container that Docker is starting, before it has even saved a network namespace for
+//! it. The engine locks a container while starting it, so it is the one whose inspection hangs.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -15,7 +15,8 @@ const SILENCE: Duration = Duration::from_millis(100);
 /// Number of containers that are inspected at the same time.
 const MAX_CONCURRENT: usize = 16;
 
-/// Returns those of these containers that Docker is starting. If in doubt, a container counts.
+/// Returns the containers among `ids` that Docker is starting. A container whose inspection is merely
+/// slow is included too.
 pub(crate) async fn locked_among(
     docker: &EngineUrl,
     mut ids: BTreeSet<ContainerId>,

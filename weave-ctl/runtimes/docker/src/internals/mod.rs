@@ -1,9 +1,9 @@
-//! All that weave knows about Docker beyond its API and its plugin protocol, as Docker 20.10 to 28
-//! behave.
+//! Everything that weave knows about Docker's internals, beyond its API and its plugin protocol. This
+//! matches the behaviour of Docker 20.10 to 28.
 //!
-//! The API doesn't describe a container that is starting, and is silent while the engine itself
-//! starts. But network policy has to apply before the first packet. [`verify`] finds an engine that
-//! has changed its files.
+//! Network policy has to apply before a container's first packet. But the API doesn't describe a
+//! container that is starting, and doesn't answer while the engine itself starts. So weave reads the
+//! engine's files instead. `verify` detects an engine whose file format has changed.
 
 mod database;
 mod locks;
@@ -58,8 +58,8 @@ fn data_root(directory: &Path) -> Option<&Path> {
     directory.parent()?.parent()
 }
 
-/// Reads the files in the directory of a container, which differ little from the answer of the API.
-/// They lack the image.
+/// Reads a container's description from the files in its directory. They are nearly the same as the
+/// API's response. The settings of the container's image are not included.
 fn description(directory: &Path) -> Option<DockerContainer> {
     let mut config: Map<String, Value> = read_json(&directory.join(CONFIG))?;
     let id = config.remove("ID")?;
@@ -93,11 +93,11 @@ pub(crate) fn write_time(directory: &Path) -> Option<SystemTime> {
     directory.join(CONFIG).metadata().ok()?.modified().ok()
 }
 
-/// Makes an engine before Docker 28 wait once it has made a container's interfaces, until this is
-/// dropped.
+/// Pauses a Docker engine older than version 28 after it has created a container's interfaces, until
+/// this value is dropped.
 ///
-/// The engine then opens the file on which it mounts the namespace, and this is a lease on that
-/// file.
+/// At that point the engine opens the file on which it mounts the network namespace. This value is a
+/// file lease on that file, which blocks the engine's `open`.
 pub(crate) struct StartDelay {
     lease: FileLease,
     path: PathBuf,
@@ -109,7 +109,7 @@ impl StartDelay {
         ensure!(path.is_absolute(), "Docker has named no network namespace");
 
         if let Some(directory) = path.parent() {
-            // Docker creates it only for its first container.
+            // Docker only creates this directory when it starts its first container, so it may be missing.
             let _exists = std::fs::create_dir(directory);
         }
 
@@ -127,7 +127,7 @@ impl StartDelay {
 
 impl Drop for StartDelay {
     fn drop(&mut self) {
-        // An engine that has given up earlier doesn't know of the file, and would never remove it.
+        // If the engine gave up before it opened the file, it will never remove the file, so do that here.
         if !self.is_reached() {
             let _gone = std::fs::remove_file(&self.path);
         }
@@ -178,7 +178,7 @@ mod tests {
         assert_eq!(found.stop_signal, libc::SIGQUIT);
         assert_eq!(found.network_mode, found.endpoints[0].network);
 
-        // No process with that ID belongs to the container.
+        // The files say that the container runs, but process 7 doesn't belong to it.
         assert_eq!(running_container(&ContainerId::new("abc"), directory), None);
     }
 }

@@ -1,5 +1,5 @@
-//! Finds the containers that Docker is starting on a network. It doesn't tell an IPAM driver which
-//! one asks for an address.
+//! Finds the containers that Docker is starting on a network. This is needed because Docker doesn't
+//! tell an IPAM driver which container an address is requested for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -63,7 +63,7 @@ pub(crate) fn namespaces(root: &Path) -> Result<BTreeMap<ContainerId, String>> {
     let mounted = mounted_namespaces();
     let mut paths = BTreeMap::new();
 
-    // A concurrent write can hide an entry from one reading.
+    // Read the database several times if necessary, because a concurrent write can hide an entry.
     for _ in 0..database::ATTEMPTS {
         let owners = database::sandbox_owners(root).context("cannot read Docker's database")?;
         let mut is_complete = true;
@@ -92,15 +92,15 @@ pub(crate) fn namespace_path(sandbox: &str) -> String {
     format!("{}/{sandbox:.KEY_LENGTH$}", directory.display())
 }
 
-/// Describes the container with this directory, if it is on the network and lacks its endpoint
-/// because it doesn't run.
+/// Describes the container with this directory if it belongs to the network but has no endpoint there
+/// yet, because it isn't running.
 fn waiting(directory: &Path, network: &NetworkFilter) -> Option<DockerContainer> {
     if network.connected.contains(directory.file_name()?.to_str()?) {
         return None;
     }
 
-    // Most containers are on other networks, and need not be parsed. A user may have named the
-    // network by a short ID.
+    // Most containers are on other networks, so search the text before parsing it. Look for the start of
+    // the network's ID too, because the user may have referred to the network by a short ID.
     let text = fs::read(directory.join(CONFIG)).ok()?;
     let quoted_id = format!("\"{:.4}", network.id);
     if memmem::find(&text, network.name.as_bytes()).is_none()

@@ -1,6 +1,6 @@
-//! Executes the steps that only a start on a named network has.
+//! The steps of a container's start that are specific to named networks.
 //!
-//! On a named network, Docker creates the veth itself and attaches it to its own bridge. An
+//! On a named network, Docker creates the veth itself and attaches it to its own bridge. A
 //! `VethAdoption` finds that veth and the container that gets it, and then moves the veth to the
 //! weave bridge.
 
@@ -32,8 +32,8 @@ use crate::plugin::options::DockerNetworkRecord;
 
 /// Interval at which Docker's progress is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Time within which Docker makes the veth and gives it to a container. After that, the container's
-/// first update adopts it.
+/// Time limit for Docker to create the veth and give it to a container. If that takes longer, the veth
+/// is adopted later, when the running container is first inspected.
 const VETH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// State that is shared by the steps of one start on a named network.
@@ -46,8 +46,8 @@ pub(super) struct VethAdoption {
     data_root: PathBuf,
     /// Interface index of Docker's bridge.
     bridge: u32,
-    /// Lock of the network, until the veth is claimed. Docker makes one endpoint of a network at a
-    /// time, so the next veth is this endpoint's as long as no other request gets its answer.
+    /// Lock on the network, held until the veth is claimed. Docker creates a network's endpoints one at a
+    /// time. So as long as no other address request is answered, the next new veth is this endpoint's.
     turn: Option<Arc<EndpointSlot>>,
     /// Interface indices of the veths that were on the bridge before.
     earlier_veths: BTreeSet<u32>,
@@ -69,7 +69,7 @@ pub(super) fn starting_key(container: &ContainerId) -> String {
     format!("starting:{container}")
 }
 
-/// Waits until no other endpoint of the network with this subnet looks for its veth.
+/// Locks the network with this subnet, so that only one endpoint at a time looks for its veth.
 pub(super) async fn take_turn(endpoints: &Endpoints, subnet: Cidr) -> EndpointSlot {
     endpoints.lock(&format!("veths:{}", subnet.network())).await
 }
@@ -87,7 +87,7 @@ pub(super) async fn adopt(
 
     let mut slot = endpoints.lock(&port).await;
 
-    // A start and an update may both get here.
+    // Both a container's start and a later update can try to adopt the same veth. Only the first has to.
     if slot
         .port()
         .await?
@@ -96,7 +96,7 @@ pub(super) async fn adopt(
         return Ok(());
     }
 
-    // If the release of the address was missed, its previous endpoint still has a record.
+    // If the release of this address was missed, its previous endpoint still has a record. Remove that first.
     if slot.record().is_some() {
         slot.detach(None).await?;
         slot = endpoints.lock(&port).await;
@@ -166,7 +166,8 @@ impl VethAdoption {
             })
             .await;
 
-        // A record outlives its port if the release of its address was missed.
+        // A record can outlive its port if the release of its address was missed, so only count records whose
+        // port still exists.
         let ports = self
             .netlink()
             .links_where(|port| docker_veth::is_adopted(&port.name))
@@ -196,7 +197,7 @@ impl VethAdoption {
         let containers = spawn_blocking(move || starting::with_namespace(&root, &filter)).await??;
 
         for container in containers {
-            // Docker may have given up on this one meanwhile.
+            // Skip a container whose namespace is gone, as Docker may have given up on starting it.
             if let Ok(ns) = Netns::open_below(Path::new(HOST_ROOT), &container.netns_path) {
                 let facts = self.facts_about(&container);
                 self.starting.push(CandidateContainer {
@@ -214,8 +215,8 @@ impl VethAdoption {
             .collect())
     }
 
-    /// Finds the containers without a namespace that Docker is starting, as far as they could be
-    /// refused.
+    /// Finds the containers that Docker is starting but that have no namespace yet. Only those whose start
+    /// weave might have to refuse are returned.
     pub(super) async fn find_hidden(&self, is_api_serving: bool) -> Result<Vec<StartingContainer>> {
         let (root, filter) = (self.data_root.clone(), self.filter().await);
         let stopped = spawn_blocking(move || starting::stopped(&root, &filter)).await??;
@@ -229,7 +230,7 @@ impl VethAdoption {
                 .any(|candidate| candidate.container.id == container.id);
             let could_be_refused = facts.needs_guard() || facts.objection.is_some();
 
-            // An engine that is starting restarts only the containers with a policy for that.
+            // While the engine itself is starting, it only starts containers that have a restart policy.
             if could_be_refused && !is_visible && (is_api_serving || container.has_restart_policy) {
                 hidden.push(facts);
             }
@@ -250,7 +251,7 @@ impl VethAdoption {
             ..Default::default()
         };
 
-        // Invalid labels count as unknown ones.
+        // Ignore an error: invalid labels are treated as if the labels were unknown.
         let _ = container.label(&mut described);
         let workload = described
             .labels
@@ -266,8 +267,8 @@ impl VethAdoption {
         StartingContainer {
             id: container.id.clone(),
             name: container.name.clone(),
-            // The API is silent while Docker restarts its containers, but this field has come with
-            // the same release.
+            // Detect Docker 28, which creates the namespace first, by a field that was added in that release. The
+            // API can't be asked for the version, as it doesn't answer while Docker restarts its containers.
             gets_namespace_first: container
                 .endpoints
                 .iter()
@@ -295,8 +296,8 @@ impl VethAdoption {
         Some(StartRefusal::Unlimited(error.to_string()))
     }
 
-    /// Closes each container with rules. Network policy opens its interfaces once their ports have
-    /// their filters.
+    /// Blocks all traffic of each starting container that has policy rules. Network policy unblocks its
+    /// interfaces once their ports have their filters.
     pub(super) async fn guard_starting(&self) -> Result<()> {
         for candidate in self
             .starting
@@ -316,7 +317,7 @@ impl VethAdoption {
 
     pub(super) async fn serve_starting(&self) {
         for CandidateContainer { container, ns, .. } in &self.starting {
-            // The step that serves the container's own endpoint reports a failure.
+            // Ignore a failure here. The later step that serves DNS for the container's endpoint reports it.
             let key = starting_key(&container.id);
             let _ = self
                 .host
@@ -341,7 +342,7 @@ impl VethAdoption {
         loop {
             let waiting = docker_veth::waiting(self.netlink(), self.bridge).await?;
 
-            // Docker's last step with the host end is to set it up.
+            // Wait until the veth is up, because that is the last thing Docker does to the host end.
             let new_veth = waiting
                 .into_iter()
                 .find(|veth| veth.up && !self.earlier_veths.contains(&veth.index));
@@ -395,7 +396,8 @@ impl VethAdoption {
             }
         }
 
-        // The container runs already, or an older engine has been quicker than the daemon.
+        // The owner isn't among the starting containers: it is already running, or an older engine created its
+        // namespace in the meantime. Search all of Docker's namespaces.
         let root = self.data_root.clone();
         for (id, path) in spawn_blocking(move || starting::namespaces(&root)).await?? {
             if let Ok(ns) = Netns::open_below(Path::new(HOST_ROOT), &path)

@@ -1,4 +1,5 @@
-//! Follows the engine: passes its events to the tracker, and keeps the Docker network `weave`.
+//! Follows the Docker engine: passes its events to the container tracker, and makes sure that the
+//! Docker network `weave` exists.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +24,7 @@ pub(crate) struct EngineFollower {
     host: Arc<DockerHost>,
     docker: EngineUrl,
     lifecycle: LifecycleHandle,
-    /// Asks for the next check of the network `weave` at once.
+    /// Triggers an immediate check of the network `weave`.
     check_now: Notify,
 }
 
@@ -96,8 +97,8 @@ impl EngineFollower {
         self.check_now.notify_one();
     }
 
-    /// Checks the engine and its network `weave` at intervals. A silent stream of events doesn't
-    /// show that Docker hangs, but the time limit of a request does.
+    /// Periodically checks the engine and its network `weave`. This also detects a hanging engine: an idle
+    /// event stream looks normal, but a request runs into its time limit.
     async fn keep_network(
         &self,
         mut keeper: Option<WeaveNetworkKeeper>,
@@ -107,7 +108,7 @@ impl EngineFollower {
             self.lifecycle.send(TrackerEvent::EngineAbsent);
         }
 
-        // The daemon waits for this only briefly.
+        // Ignore a failure to send: the daemon only waits briefly for the first check.
         let _ = first_check.send(());
 
         loop {

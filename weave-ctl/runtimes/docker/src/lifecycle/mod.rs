@@ -1,8 +1,9 @@
 //! Carries out what the [`ContainerTracker`] decides about Docker's containers.
 //!
-//! One task owns the tracker. The engine's events (`follow`), the plugin's calls and the API proxy
-//! reach it through a [`LifecycleHandle`]. Each step of a start (`start`) or of an update
-//! (`update`) runs in a task of its own, so a slow container delays no other.
+//! One task, `Lifecycle`, owns the tracker. The engine's events (`follow`), the plugin's calls and the
+//! API proxy reach it through a `LifecycleHandle`. A *start* sets up a new endpoint's network before
+//! the container runs, and an *update* reconciles a container with what Docker reports. Each of their
+//! steps runs in its own task, so a slow container doesn't delay the others.
 
 mod adoption;
 mod follow;
@@ -46,12 +47,12 @@ use crate::plugin::options::{DockerNetworkStore, FILE_NAME};
 use crate::service::DockerSettings;
 use crate::{EngineUrl, NoEngine, internals, lookup};
 
-/// Prefix of the keys in the store, which the container's ID follows.
+/// Prefix of the keys in the store. It is followed by the container's ID.
 const STORE_PREFIX: &str = "docker-container:";
 /// Maximum number of containers that are inspected at the same time.
 const MAX_INSPECTIONS: usize = 16;
 
-/// The parts of the daemon with which steps do their work.
+/// The parts of the daemon that the steps of starts and updates use.
 pub(crate) struct DockerHost {
     pub(crate) endpoints: Endpoints,
     pub(crate) networks: Arc<DockerNetworkStore>,
@@ -182,7 +183,7 @@ pub(crate) struct Lifecycle {
 
 impl Lifecycle {
     pub(crate) fn new(host: Arc<DockerHost>) -> Self {
-        // Without the saved facts, containers only have to wait for the API.
+        // Ignore a failure to load the saved containers. They can still be inspected once the API answers.
         let store = &host.endpoints.control().store;
         let saved = store
             .load_prefixed::<SavedContainer>(STORE_PREFIX)
@@ -340,7 +341,7 @@ impl Lifecycle {
 
             TrackerAction::Answer { call, answer } => {
                 if let Some(reply) = self.replies.remove(&call) {
-                    // The caller may have given up.
+                    // Ignore a failure to send, as the caller may have stopped waiting.
                     let _ = reply.send(answer);
                 }
             }
@@ -429,7 +430,8 @@ fn scan_files(directories: BTreeMap<ContainerId, PathBuf>, earlier: &WriteTimes)
     }
 }
 
-/// Describes a running container without the API. Its image is the one that was saved.
+/// Describes a running container from the engine's files instead of the API. The files don't include
+/// the image's settings, so those are taken from `saved`.
 async fn read_running(id: ContainerId, saved: SavedContainer) -> Option<crate::DockerContainer> {
     let directory = saved.directory?;
     let read = spawn_blocking(move || internals::running_container(&id, &directory));

@@ -30,10 +30,11 @@ use crate::plugin::finishing::{self, FinishingTrigger};
 use crate::plugin::options::DockerNetworkRecord;
 use crate::{DockerContainer, availability, lookup};
 
-/// Interval at which an older engine's progress is checked. The first process starts about 0.1 s
-/// after its last step.
+/// Interval at which an older engine's progress is checked. It is short because the container's first
+/// process starts only about 0.1 s after the engine has finished the network setup.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Time after which the interfaces of a container are left to its first update.
+/// Time limit for waiting for a container's interfaces. After that, they are handled when the running
+/// container is first inspected.
 const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// State that is shared by the steps of one start.
@@ -50,8 +51,8 @@ pub(super) struct StartJob {
     /// Namespaces that were found through the container's processes, before Docker mounted one.
     unmounted: Vec<Netns>,
     delay: Option<Arc<StartDelay>>,
-    /// Indices of Docker's interfaces that were filtered on the host. They keep them in the
-    /// container.
+    /// Indices of Docker's interfaces that got their filters while still on the host. An interface keeps
+    /// its index when it moves into the container.
     filtered: BTreeSet<u32>,
     has_guard: bool,
     /// `None` unless the network is a named one.
@@ -87,7 +88,8 @@ impl StartJob {
         let endpoint = request.endpoint.clone();
 
         Self {
-            // Any request on this network may have given the container a guard.
+            // Assume that the container has a guard, because any address request on this network may have
+            // installed one.
             has_guard: host.may_have_rules(),
             adoption: Some(VethAdoption::new(Arc::clone(&host), request)),
             ..Self::new(host, endpoint)
@@ -174,8 +176,8 @@ impl StartJob {
     }
 
     fn mounted_namespace(&self) -> Option<Netns> {
-        // The service has a mount namespace of its own, which Docker's mounts reach only if the
-        // host shares them.
+        // Open the path below the host's root. The daemon's service has its own mount namespace, in which
+        // Docker's mounts only appear if the host shares them.
         Netns::open_below(Path::new(HOST_ROOT), &self.namespace_path).ok()
     }
 
@@ -203,8 +205,8 @@ impl StartJob {
                 .await?;
         let container = Arc::clone(self.container.insert(Arc::new(container)));
 
-        // The search reads all of `/proc`. Only a container with rules would fail if its namespace
-        // were overlooked.
+        // Searching for the namespace reads all of `/proc`, so only do it if the container may have rules.
+        // Other containers can start without it.
         let may_be_restricted = container.is_sandbox() || self.host.may_have_rules();
         let has_namespace = may_be_restricted && !self.namespaces().await.is_empty();
 
@@ -255,8 +257,8 @@ impl StartJob {
         let address = self.adoption()?.address().addr.into();
         container.has_small_pool = self.host.networks.is_in_small_pool(address);
 
-        // Docker may be waiting for this port, and then starts the first process right after the
-        // adoption.
+        // Correct the hosts file first. Docker may be waiting for this port, and would then start the
+        // container's first process right after the adoption.
         self.correct_hosts();
 
         self.adoption()?.adopt(container).await
@@ -297,8 +299,8 @@ impl StartJob {
         Ok(StartOutcome::Labelled(restriction))
     }
 
-    /// Gives the container its first guard. Network policy takes over the guard as soon as the port
-    /// leads into the container's namespace.
+    /// Installs the container's guard, which blocks its traffic until its rules are in place. Network policy
+    /// takes over the guard as soon as the port leads into the container's namespace.
     async fn guard(&mut self) -> Result<()> {
         let namespaces = self.namespaces().await;
         ensure!(
@@ -323,8 +325,8 @@ impl StartJob {
         Ok(())
     }
 
-    /// Fails if the engine gives up before it opens the file, for example because a published port
-    /// is taken.
+    /// Waits until the engine opens the leased namespace file, or has moved the interface. Fails if the
+    /// engine gives up first, for example because a published port is taken.
     async fn wait_for_engine(&self) -> Result<()> {
         let delay = self.delay.as_ref().context("the engine is not delayed")?;
 
@@ -359,8 +361,8 @@ impl StartJob {
     }
 
     async fn serve_dns(&mut self) {
-        // Of several namespaces, only Docker's mount tells which one has its DNS server. A later
-        // step looks again.
+        // If the container has several namespaces, only Docker's mount shows which one needs the DNS server.
+        // Skip it for now, as a later step tries again.
         let Ok([ns]) = <[Netns; 1]>::try_from(self.namespaces().await) else {
             return;
         };
@@ -409,7 +411,7 @@ impl StartJob {
             .context("the network namespace is not visible")?;
         let guest = Netlink::open(&ns).await?;
 
-        // The default route is Docker's last step.
+        // Wait for the default route, because adding it is Docker's last step.
         while !self.network.internal && !routes::has_default(&guest).await? {
             sleep(POLL_INTERVAL).await;
         }

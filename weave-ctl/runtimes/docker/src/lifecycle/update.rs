@@ -70,7 +70,8 @@ impl From<NoEngine> for StepError {
 }
 
 impl StepError {
-    /// `is_awaited` says whether the container's command waits for the failed step.
+    /// Classifies the error for the tracker. `is_awaited` is whether the container's command is waiting
+    /// for the failed step.
     fn into_failure(self, is_awaited: bool) -> UpdateFailure {
         let kind = match &self {
             Self::Interface(Error::Net(NetError::NoDocker { reason, .. })) => {
@@ -79,7 +80,7 @@ impl StepError {
                     reason: reason.clone(),
                 };
             }
-            // The next attempt, or the next daemon, attaches the container.
+            // Don't treat the container as stranded: the next attempt, or the next daemon, will attach it.
             Self::Interface(error) if error.is_cancelled() || error.is_stopping() => {
                 FailureKind::Other
             }
@@ -101,10 +102,9 @@ pub(super) struct UpdateJob {
     pub(super) id: ContainerId,
     /// The running container, once it has been inspected.
     found: Option<Arc<DockerContainer>>,
-    /// Its network namespace, unless the process has ended.
+    /// The container's network namespace, unless its process has exited.
     opened: Option<Arc<Container>>,
-    /// IDs of its endpoints that have an interface of weave, or are about to, by the names of their
-    /// networks.
+    /// IDs of the container's endpoints that have a weave interface or are about to get one, by network name.
     ours: BTreeMap<String, EndpointId>,
 }
 
@@ -216,7 +216,7 @@ impl UpdateJob {
         self.ours = self.endpoints_with_record(&found).await;
         self.opened = match found.open(self.id.as_str()) {
             Ok(opened) => Some(Arc::new(opened)),
-            // A busy engine takes a while to notice an exit.
+            // The process has exited although the engine says that it runs, as a busy engine is slow to notice.
             Err(NetError::Died(_) | NetError::NotRunning(_)) if self.would_escape(&found) => {
                 return Ok(UpdateOutcome::Escaping);
             }
@@ -253,8 +253,8 @@ impl UpdateJob {
         })))
     }
 
-    /// Returns whether a sandbox that has exited would get another start without weave. One that
-    /// exits at once is never found running.
+    /// Returns whether Docker would restart an exited sandbox (a container with the label `weave.egress`)
+    /// without weave confining it. This matters for one that exits at once, which is never seen running.
     fn would_escape(&self, found: &DockerContainer) -> bool {
         let is_confined_at_start = found.network_mode == "none"
             || found.waits_for_weave()
@@ -320,7 +320,7 @@ impl UpdateJob {
             }
         }
 
-        // The address may have passed to another container since the inspection.
+        // Compare the MAC address too, as the IP address may have been reassigned since the inspection.
         let id = docker_veth::endpoint_id(endpoint.address?);
         let port = plugin_pair::port(&id);
         let records = self
@@ -358,7 +358,7 @@ impl UpdateJob {
             }
         }
 
-        // A slot that is locked belongs to a `weave attach` in progress.
+        // If the slot is locked, a `weave attach` is in progress, which counts as an attachment.
         self.endpoints().adopted().await;
         let slot = self.endpoints().try_lock(self.id.as_str());
         let has_attachment = slot.is_none_or(|slot| slot.record().is_some());
@@ -414,8 +414,8 @@ impl UpdateJob {
         Ok(())
     }
 
-    /// Returns the container's key among the clients of WeaveDNS. The ID alone is that of one of
-    /// its interfaces.
+    /// Returns the container's key among the clients of WeaveDNS. It has a prefix, because the bare ID is
+    /// already the key of one of the container's interfaces.
     fn client_key(&self) -> String {
         format!("docker:{}", self.id)
     }
@@ -480,7 +480,8 @@ impl UpdateJob {
             .serve(key, self.opened()?.ns.clone(), client)
             .await;
 
-        // A container that was created with `weave dns-args` asks the server on the host anyway.
+        // A container created with `weave dns-args` uses the DNS server on the host, so a failure to serve DNS
+        // inside it is not a problem.
         let on_host = self.endpoints().control().dns_address();
         let servers = &self.found()?.dns;
         let asks_host = on_host.is_some_and(|server| servers.contains(&server.ip().to_string()));
@@ -498,7 +499,7 @@ impl UpdateJob {
         )
         .await
         {
-            // Docker is removing an interface, and an event follows.
+            // Docker is removing an interface. An event will follow and trigger another update.
             Err(NetError::NotAttached) => Ok(()),
             completed => completed,
         }
@@ -513,7 +514,7 @@ impl UpdateJob {
         let opened = self.host.open_gateway(address).await;
         opened.map_err(|error| StepError::Engine(format!("{error:#}")))?;
 
-        // A start that is only slow must not take a later veth for this one.
+        // Take the network's lock, so that a start that is still in progress can't mistake a later veth for this one.
         let _turn = adoption::take_turn(self.endpoints(), address).await;
         let waiting =
             docker_veth::waiting_for(self.endpoints().netlink(), address, &self.opened()?.ns)
@@ -616,7 +617,8 @@ impl UpdateJob {
         let slot = self.endpoints().lock(found.id.as_str()).await;
         let has_port = slot.port().await?.is_some();
 
-        // `weave attach` holds for all runs, but the proxy's options are read anew for each.
+        // Reuse the record of a `weave attach`, which applies to every run of the container. Don't reuse the
+        // proxy's record, because its options are read again for each run.
         let earlier = slot.record().filter(|earlier| {
             earlier.runtime == Runtime::Docker || (has_port && requested.is_none())
         });
@@ -635,7 +637,8 @@ impl UpdateJob {
         let request = InterfaceRequest {
             wanted: words.iter().map(|(_, wanted)| wanted.clone()).collect(),
             is_from_image: found.inherits_addresses(),
-            // Scripts for Weave Net start containers before the other hosts are up.
+            // Wait without a time limit, because scripts written for Weave Net start containers before the other
+            // hosts are up.
             timeout: None,
             ..record.into()
         };
@@ -719,7 +722,7 @@ impl UpdateJob {
             .dns_names
             .extend(self.dns_names(found, endpoint));
 
-        // Docker has started the container, so an invalid label cannot refuse it any more.
+        // The container is already running, so an invalid label can't prevent its start. Report it instead.
         let limited = found
             .bandwidth()
             .map(|limits| record.container.limits = limits);
@@ -751,7 +754,8 @@ impl UpdateJob {
         };
         let mut all: Vec<String> = names(found, endpoint, domain).into_iter().collect();
 
-        // On the default network, a host name with a domain counts only if that is the local one.
+        // On a named network, register the host name even if it has a domain. The default network only does that
+        // for names in the local domain.
         if let Some(hostname) = &found.hostname
             && self.is_on_named_network(endpoint)
         {
@@ -796,7 +800,7 @@ fn names(
         .filter(|_| container.fqdn().is_none());
     let aliases = endpoint.aliases.iter().flatten();
 
-    // Docker makes the short ID the host name and an alias; users did not ask for that name.
+    // Skip the short ID, which Docker uses as the default host name and adds as an alias by itself.
     let short_id = container.id.as_str().get(..12);
 
     aliases
@@ -823,6 +827,7 @@ mod tests {
             "NetworkSettings": {"Networks": {"gone": null, "weave": {
                 "Aliases": ["db", "a.sub.Weave.local", "db.example.com", &id[..12]], "EndpointID": "e"}}}}))
         .unwrap();
+
         let expected = [
             "a.sub.Weave.local",
             "db.example.com.weave.local.",
@@ -830,8 +835,11 @@ mod tests {
             "front.weave.local.",
             "web.weave.local.",
         ];
+
         assert_eq!(
-            Vec::from_iter(names(&container, &container.endpoints[0], "weave.local.")),
+            names(&container, &container.endpoints[0], "weave.local.")
+                .into_iter()
+                .collect::<Vec<_>>(),
             expected
         );
     }

@@ -24,7 +24,7 @@ use weave_types::owner::OwnerId;
 use super::{PluginRefusal, successor};
 use crate::EngineUrl;
 
-/// Time limit for an address. Docker doesn't wait much longer for a plugin.
+/// Time limit for allocating or claiming an address. Docker doesn't wait much longer for a plugin.
 const ADDRESS_TIMEOUT: Option<Duration> = Some(Duration::from_secs(60));
 
 /// Source of addresses and interfaces.
@@ -36,13 +36,13 @@ pub(crate) trait PluginBackend: Clone + Send + Sync + 'static {
     /// Returns the subnet of networks that do not name one, or `None` if address allocation is off.
     fn default_subnet(&self) -> Option<Cidr>;
 
-    /// Returns the range of the IPv6 addresses that the allocated addresses imply; `None` for IPv4
-    /// only.
+    /// Returns the IPv6 range in which each allocated IPv4 address has a counterpart, or `None` if
+    /// the network is IPv4 only.
     fn ipv6_range(&self) -> Option<Ipv6Range> {
         None
     }
 
-    /// Waits for a turn of the daemon's loop.
+    /// Completes once the daemon's event loop has answered a request, which shows that it is alive.
     fn ping(&self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
@@ -52,8 +52,8 @@ pub(crate) trait PluginBackend: Clone + Send + Sync + 'static {
         Arc::default()
     }
 
-    /// Finds or creates a named network, and holds it for Docker. The holder's key is the network's
-    /// name.
+    /// Finds or creates a named network, and registers Docker as a user of it. The registration is
+    /// keyed by the network's name.
     fn hold(&self, _: NetworkSpec) -> impl Future<Output = Result<Network, PluginRefusal>> + Send {
         std::future::ready(Err(PluginRefusal::NotRunning))
     }
@@ -68,8 +68,8 @@ pub(crate) trait PluginBackend: Clone + Send + Sync + 'static {
         std::future::ready(Ok(false))
     }
 
-    /// Returns whether an interface or another owner on this host has an address. [`Self::claim`]
-    /// checks only other hosts.
+    /// Returns whether the address is already assigned to an interface or another owner on this host.
+    /// [`Self::claim`] only detects conflicts with other hosts.
     fn is_in_use(&self, _: Address) -> impl Future<Output = Result<bool, PluginRefusal>> + Send {
         std::future::ready(Ok(false))
     }
@@ -79,8 +79,8 @@ pub(crate) trait PluginBackend: Clone + Send + Sync + 'static {
         std::future::ready(Err(PluginRefusal::NotRunning))
     }
 
-    /// Allocates an address of a range except for some, for the container that the engine at this
-    /// address is starting.
+    /// Allocates an address for the container that Docker is starting. The arguments are the range
+    /// to allocate from, the addresses to skip, and the address of Docker's API.
     fn allocate(
         &self,
         _: Cidr,
@@ -93,8 +93,8 @@ pub(crate) trait PluginBackend: Clone + Send + Sync + 'static {
     /// Releases an address.
     fn release(&self, addr: Address) -> impl Future<Output = Result<(), PluginRefusal>> + Send;
 
-    /// Creates the interface with this host end, for the addresses that Docker will set. Returns
-    /// its MAC address.
+    /// Creates a container interface and returns its MAC address. The arguments are the name of its
+    /// host end, the MAC address if one was requested, and the IP addresses that Docker will assign.
     fn create_port(
         &self,
         _: String,
@@ -119,11 +119,11 @@ pub(super) async fn plugin_addresses(endpoints: &Endpoints) -> Vec<IpAddr> {
         .collect()
 }
 
-/// Completes once containers have all addresses of a range. The allocator would go on asking other
-/// hosts for one.
+/// Completes once every address of `range` is in use or excluded. This lets an allocation fail
+/// early, where the allocator would keep asking other hosts for a free address.
 async fn until_full(endpoints: &Endpoints, range: Cidr, excluded: &BTreeSet<Address>) {
-    /// Time in which an ordinary allocation is done, and a container that is being removed has
-    /// released its address.
+    /// Time between checks. It is long enough for an ordinary allocation to finish, and for a
+    /// container that is being removed to release its address.
     const INTERVAL: Duration = Duration::from_secs(1);
 
     loop {
@@ -173,7 +173,7 @@ impl PluginBackend for Endpoints {
         let holder = NetworkReference::Docker(spec.name.to_string());
         match self.control().node.acquire_network(spec, holder).await {
             Err(RequestError::Stopping) => Err(PluginRefusal::NotRunning),
-            held => held.map_err(PluginRefusal::Named),
+            result => result.map_err(PluginRefusal::Named),
         }
     }
 
@@ -207,7 +207,8 @@ impl PluginBackend for Endpoints {
             return Ok(true);
         }
 
-        // An anonymous address without an interface is left over from a crash of Docker.
+        // An address that was allocated without a container ID is recorded with itself as the owner.
+        // If no interface has it, it is left over from a crash of Docker and counts as free.
         let anonymous = OwnerId::from(ip.to_string());
         let owners = self.control().owners().await.map_err(Error::from)?;
         let mut others = owners.iter().filter(|(owner, _)| *owner != anonymous);

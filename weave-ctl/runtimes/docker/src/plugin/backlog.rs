@@ -1,4 +1,9 @@
 //! Work that Docker's calls have left for the daemon while it was unavailable (control.md 4.9).
+//!
+//! While the daemon is down, the standby process answers Docker's plugin calls. It records in the
+//! `Backlog` which addresses and endpoints Docker removed, and whether it had to refuse a
+//! container. The next daemon carries out the removals, and its `ContainerRestarter` starts the
+//! refused containers.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
@@ -23,7 +28,7 @@ pub(crate) const REFUSED: &str = "weave-refused";
 /// again. An attempt may wait a minute for an address.
 const MAX_ATTEMPTS: u32 = 30;
 
-/// Something that Docker has removed.
+/// Address or endpoint that Docker has removed, and that the daemon still has to clean up.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum PendingRemoval {
     Address(Ipv4Addr),
@@ -31,7 +36,8 @@ pub(crate) enum PendingRemoval {
     Endpoint(EndpointId),
 }
 
-/// The files of the backlog. The standby process writes them, and the daemon takes them.
+/// Directory with the backlog's files. The standby process writes them; the daemon reads and
+/// deletes them.
 #[derive(Clone, Debug)]
 pub(crate) struct Backlog(PathBuf);
 
@@ -48,7 +54,8 @@ impl Backlog {
         let _ = self.append(REMOVALS, line).await;
     }
 
-    /// Records that a container could not start. Doesn't wait for the disk, which may be the cause.
+    /// Records that a container could not start. Doesn't wait for the write, because a hanging disk
+    /// may be the reason why the daemon is unavailable.
     pub(crate) fn add_refusal(&self) {
         drop(self.append(REFUSED, String::new()));
     }
@@ -105,12 +112,13 @@ impl Backlog {
 /// unavailable. Docker tries such a container once, at boot or after its crash, and then leaves it
 /// stopped until Docker's next start.
 ///
-/// Only what Docker would start then is started. `docker stop` on a container that is already down
-/// cannot count: it causes no event, and changes none of Docker's records.
+/// It starts only containers that Docker itself would start at that point. It cannot honour a
+/// `docker stop` on a container that is already down, because that causes no event and changes
+/// none of Docker's records.
 #[derive(Default)]
 pub(crate) struct ContainerRestarter {
-    /// Number of attempts, by container ID. A failed attempt replaces the error by which the
-    /// container was found.
+    /// Number of start attempts, by container ID. This map also remembers which containers to retry,
+    /// because a failed attempt overwrites the error message that identified the container.
     attempts: BTreeMap<ContainerId, u32>,
 }
 
@@ -127,7 +135,7 @@ struct FailedContainer {
 }
 
 impl ContainerRestarter {
-    /// Tries each container once. Returns whether there was none left to try.
+    /// Makes one attempt to start each affected container. Returns true if none needed an attempt.
     ///
     /// # Errors
     /// If the engine at `host` doesn't answer.
@@ -196,8 +204,8 @@ async fn list_failed(host: &EngineUrl) -> Result<Vec<FailedContainer>, DockerErr
             failed.push(FailedContainer {
                 id: container.id,
                 name: container.name,
-                // Docker's calls don't name the container, and it keeps nothing of a refusal but
-                // the text.
+                // Docker's plugin calls don't name the container, so the only way to recognize a refused one
+                // is the error text that Docker has saved.
                 was_refused: error.contains(UNAVAILABLE_CODE),
                 was_interrupted: error.contains(weave_container_net::plugin_pair::GUEST_END),
                 parent: text_at(&details, "/HostConfig/NetworkMode")
@@ -218,13 +226,13 @@ fn text_at<'a>(details: &'a Value, pointer: &str) -> &'a str {
         .unwrap_or_default()
 }
 
-/// Returns whether Docker, at its own next start, would start a failed container. `details`: as
-/// from `docker inspect`.
+/// Returns whether Docker, at its own next start, would start a failed container. `details` is the
+/// container's entry in `docker inspect`.
 async fn docker_would_start(details: &Value) -> bool {
     let policy = &details["HostConfig"]["RestartPolicy"];
     match policy["Name"].as_str() {
         Some("always") => true,
-        // A failed start never leaves the exit code 0.
+        // A failed start always sets a non-zero exit code, so only the retry limit needs checking.
         Some("on-failure") => {
             let limit = policy["MaximumRetryCount"].as_u64().unwrap_or_default();
             let restarts = details["RestartCount"].as_u64().unwrap_or_default();
@@ -249,8 +257,8 @@ async fn docker_would_start(details: &Value) -> bool {
 /// Reads the flag behind `unless-stopped` from Docker's own record of the container, because the
 /// API doesn't show it.
 async fn was_stopped_by_user(details: &Value) -> io::Result<bool> {
-    // A sidecar has the hostname file of its parent, so only the directory of all containers is
-    // taken from the path.
+    // `HostnamePath` reveals Docker's `containers` directory. For a sidecar it points into the
+    // parent's subdirectory, so go up two levels and append the container's own ID.
     let hostname = Path::new(details["HostnamePath"].as_str().unwrap_or_default());
     let containers = hostname.ancestors().nth(2).ok_or(io::ErrorKind::NotFound)?;
 
@@ -278,10 +286,11 @@ mod tests {
             ("unknown", None),
         ] {
             let record = json!({ "HasBeenManuallyStopped": flag });
-            let own = dir.path().join(id);
-            std::fs::create_dir(&own).unwrap();
-            std::fs::write(own.join("config.v2.json"), record.to_string()).unwrap();
+            let container_dir = dir.path().join(id);
+            std::fs::create_dir(&container_dir).unwrap();
+            std::fs::write(container_dir.join("config.v2.json"), record.to_string()).unwrap();
         }
+
         for (policy, limit, id, expected) in [
             ("no", 0, "crashed", false),
             ("always", 0, "stopped", true),
@@ -313,9 +322,11 @@ mod tests {
                 PendingRemoval::Address([10, 32, 0, 1].into()),
             ]
         };
+
         for removal in removals() {
             backlog.add(removal).await;
         }
+
         assert_eq!(backlog.take_removals().await, removals());
         assert_eq!(backlog.take_removals().await, []);
     }

@@ -1,8 +1,10 @@
-//! IPAM driver for the bridges that stand for named networks (control.md 4.12).
+//! IPAM driver for the Docker bridge networks that represent weave's named networks (control.md
+//! 4.12).
 //!
-//! A network is named as Docker names it, which only Docker's API tells. So any subnet that a named
-//! network can have is accepted as a pool, and a network that disagrees with the cluster is refused
-//! when a container asks for an address.
+//! A named network takes its name from the Docker network. IPAM calls don't include that name; it
+//! is only available from Docker's API. The driver therefore accepts any subnet that is valid for a
+//! named network as a pool. If the network turns out to conflict with the cluster's definition, the
+//! driver refuses it later, when a container asks for an address.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -21,10 +23,10 @@ use super::ipam::{AddressPool, parse_address};
 use super::options::DockerNetworkKind;
 use super::server::PluginRequest;
 
-/// Option of `RequestAddress` with the MAC address of the endpoint. A gateway or an auxiliary
-/// address has none.
+/// Option of `RequestAddress` that contains the endpoint's MAC address. It is absent when Docker
+/// requests a gateway or an auxiliary address.
 const MAC_OPTION: &str = "com.docker.network.endpoint.macaddress";
-/// Beginning of the ID of an IPv6 pool. The IPv4 subnet that implies it follows.
+/// Prefix of an IPv6 pool's ID. The rest of the ID is the IPv4 subnet that the pool is derived from.
 const IPV6_POOL: &str = "weaveimplied-";
 
 /// IPv4 address, with the pool that it is from.
@@ -33,8 +35,8 @@ struct PoolAddress {
     addr: Address,
 }
 
-/// Latest address that Docker has got in each subnet. It asks for the same endpoint's IPv6 address
-/// next.
+/// The IPv4 address most recently given to Docker in each subnet. Docker requests the same
+/// endpoint's IPv6 address next, and that is derived from the IPv4 address.
 #[derive(Default)]
 pub(crate) struct LatestAddresses(Mutex<BTreeMap<Cidr, PoolAddress>>);
 
@@ -51,8 +53,6 @@ impl<B: PluginBackend> Plugin<B> {
         call: &str,
         body: &[u8],
     ) -> Result<Option<Value>, PluginRefusal> {
-        let request = || serde_json::from_slice::<PluginRequest>(body);
-
         Ok(Some(match call {
             "GetCapabilities" => {
                 json!({"RequiresMACAddress": true, "RequiresRequestReplay": false})
@@ -60,17 +60,24 @@ impl<B: PluginBackend> Plugin<B> {
             "RequestPool" | "RequestAddress" if B::STANDBY => {
                 return Err(PluginRefusal::NotRunning);
             }
-            "RequestPool" => self.request_bridge_pool(&request()?).await?,
+            "RequestPool" => {
+                self.request_bridge_pool(&PluginRequest::decode(body)?)
+                    .await?
+            }
             "RequestAddress" => {
-                let address = self.request_bridge_address(&request()?).await?;
+                let address = self
+                    .request_bridge_address(&PluginRequest::decode(body)?)
+                    .await?;
                 json!({"Error": "", "Address": address.to_string(), "Data": null})
             }
             "ReleaseAddress" => {
-                self.release_bridge_address(&request()?).await?;
+                self.release_bridge_address(&PluginRequest::decode(body)?)
+                    .await?;
                 json!({})
             }
             "ReleasePool" => {
-                self.release_bridge_pool(&request()?.pool_id).await;
+                self.release_bridge_pool(&PluginRequest::decode(body)?.pool_id)
+                    .await;
                 json!({})
             }
             _ => return Ok(None),
@@ -95,7 +102,8 @@ impl<B: PluginBackend> Plugin<B> {
             return Err(PluginRefusal::UnfitSubnet(subnet));
         }
 
-        // The saved network may be one whose removal has been missed.
+        // A saved network with this pool may no longer exist, if weave missed its removal. Check with
+        // Docker before reporting a conflict.
         if !self.networks.with_pool(pool).is_empty() {
             self.forget_removed().await;
         }
@@ -177,8 +185,8 @@ impl<B: PluginBackend> Plugin<B> {
         let pool = self.bridge_pool(&request.pool_id)?;
         match mac {
             Some(mac) => self.request_for_endpoint(pool, &request.address, mac).await,
-            // Each host asks for the same gateway and auxiliary addresses, so they are avoided
-            // instead of claimed.
+            // Without a MAC address, this is a request for the gateway or an auxiliary address. All hosts
+            // request the same ones, so don't claim them; allocations skip them instead.
             None => within(pool.subnet(), wanted),
         }
     }
@@ -204,8 +212,8 @@ impl<B: PluginBackend> Plugin<B> {
             Err(refusal) => refusal,
         };
 
-        // Docker gives up the endpoint without releasing its IPv4 address, and the network's next
-        // endpoint would wait for its veth.
+        // After this error Docker abandons the endpoint without releasing its IPv4 address. Clean up
+        // here, or the network's next endpoint would wait for a veth that never appears.
         let _ = self.end_endpoint(pool, addr.into()).await;
         Err(refusal)
     }
@@ -250,7 +258,8 @@ impl<B: PluginBackend> Plugin<B> {
             None => PluginRefusal::NotRunning,
         };
 
-        // Docker releases only the addresses that it has got. The first error is the one to report.
+        // Docker never received this address, so it won't release it. Release it here, and report the
+        // original error even if that fails.
         let _ = self.release_address(pool, address.ip()).await;
         Err(refusal)
     }
@@ -274,12 +283,13 @@ impl<B: PluginBackend> Plugin<B> {
             return Ok(());
         };
 
-        // Docker has deleted the veth. It sends no other notice of the endpoint's end.
+        // Docker has already deleted the veth. This call is the only notice that the endpoint is gone,
+        // so clean up the whole endpoint.
         self.end_endpoint(self.bridge_pool(&request.pool_id)?, address)
             .await
     }
 
-    /// Removes all that weave has for the endpoint with this address, and releases the address.
+    /// Removes weave's state for the endpoint with this address, and releases the address.
     async fn end_endpoint(
         &self,
         pool: AddressPool,
@@ -289,8 +299,8 @@ impl<B: PluginBackend> Plugin<B> {
         self.leave(&endpoint).await;
         self.delete_endpoint(&endpoint).await;
 
-        // The gateway and the auxiliary addresses of a network that Docker has failed to create
-        // were never allocated.
+        // Ignore the allocator's errors: when Docker fails to create a network, it also releases the
+        // gateway and auxiliary addresses, which were never allocated.
         match self.release_address(pool, address.into()).await {
             Err(PluginRefusal::Allocator(_)) => Ok(()),
             released => released,
@@ -326,7 +336,8 @@ fn pool_answer(id: &str, gateway: IpNetwork) -> Value {
     json!({"Error": "", "PoolID": id, "Pool": subnet, "Data": {"com.docker.network.gateway": gateway.to_string()}})
 }
 
-/// Returns an address with the prefix length of its subnet.
+/// Combines `address` with the prefix length of `subnet`. Fails if it is missing or outside the
+/// subnet.
 fn within(subnet: IpNetwork, address: Option<IpAddr>) -> Result<IpNetwork, PluginRefusal> {
     let address = address.ok_or(PluginRefusal::NotBridge)?;
     let inside = IpNetwork::new(address, subnet.prefix()).ok();

@@ -1,18 +1,18 @@
 //! DNS redirection for containers on Docker networks of the weave drivers: runs a WeaveDNS server
 //! in each container's network namespace, which answers in place of Docker's embedded DNS server.
 //!
-//! Such containers ask Docker's embedded DNS server at 127.0.0.11, which knows only the containers
-//! of its own engine. Their queries are redirected to WeaveDNS, which passes the names that it does
-//! not know on to Docker's server: those of the container's other networks, and of the Internet
-//! unless the host's servers can be asked directly (control.md 2.5). Sockets and redirection
-//! outlive the daemon in the standby process. Without one, containers reach Docker's server
-//! directly again.
+//! Such containers query Docker's embedded DNS server at 127.0.0.11, which knows only the containers
+//! of its own engine. `ContainerDns` redirects their queries to WeaveDNS, which forwards unknown
+//! names to Docker's server. These are names on the container's other networks, and also Internet
+//! names unless the host's resolvers can be queried directly (control.md 2.5). When the daemon
+//! exits, the standby process keeps the sockets and the redirection alive. If there is no standby
+//! process, containers reach Docker's server directly again.
 //!
 //! The daemon's own threads serve all containers. Each container costs six file descriptors: the
 //! UDP socket, the TCP socket and the redirection, each with a copy for the next daemon.
 //!
-//! A network namespace keeps one server until its last endpoint leaves, however many it has. Once
-//! the kernel turns out not to support the redirection, no further server is started.
+//! A network namespace has a single server for all its endpoints, which runs until the last endpoint
+//! leaves. If the kernel turns out not to support the redirection, no further servers are started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -31,7 +31,7 @@ use weave_netlink::netns::NetnsId;
 use weave_process::problems::ContainerFeature;
 use weave_sockets::{DnsPart, SocketClaim, SocketKey};
 
-/// Interval at which the sockets of containers that have gone are looked for.
+/// Interval between checks for sockets that belong to containers which no longer exist.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
 const UNSUPPORTED: &str = "WeaveDNS inside containers requires Linux 5.12 or later";
 
@@ -65,12 +65,12 @@ struct ServedContainer {
     querier: watch::Sender<DnsClient>,
     /// Server in the container, once it has started.
     server: Option<RedirectedServer>,
-    /// Result of that start.
+    /// Result of starting the server; `None` while the start is in progress.
     outcome: watch::Sender<Option<Result<(), String>>>,
 }
 
-/// Redirection and the server that it leads to. The redirection comes first, so that it ends before
-/// the server.
+/// A container's DNS server, and the redirection of queries to it. `redirect` is the first field so
+/// that it is dropped before the server.
 struct RedirectedServer {
     redirect: Redirect,
     _claim: SocketClaim,
@@ -78,7 +78,7 @@ struct RedirectedServer {
 }
 
 impl RedirectedServer {
-    /// Gives the container's queries back to Docker's server, and closes the sockets for good.
+    /// Sends the container's queries to Docker's server again, and closes the sockets permanently.
     async fn end(self, netns: NetnsId) {
         let (end, ended) = oneshot::channel();
         tokio::task::spawn_blocking(move || {
@@ -93,7 +93,8 @@ impl RedirectedServer {
                 |key, _| matches!(key, SocketKey::Container(inode, _) if *inode == netns.ino),
             );
 
-            // Docker need not wait for the last copy to close, which takes the kernel about 25 ms.
+            // Closing the last copy of the socket takes the kernel about 25 ms. Report completion first, so
+            // that Docker doesn't have to wait.
             let _ = end.send(());
             drop(redirect);
         });
@@ -102,8 +103,8 @@ impl RedirectedServer {
     }
 }
 
-/// Gives a container's queries back to Docker's server, if `key` is that of its redirection. Blocks
-/// briefly.
+/// If `key` identifies a container's DNS redirection, ends it so that queries go to Docker's server
+/// again. Blocks briefly.
 pub fn end_redirect(key: &SocketKey, socket: &OwnedFd) {
     if matches!(key, SocketKey::Container(_, DnsPart::Redirect)) {
         let redirect = match socket.try_clone() {
@@ -137,8 +138,8 @@ impl ContainerDns {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Answers in a container's network namespace until its last endpoint leaves. Returns once
-    /// queries are redirected.
+    /// Serves DNS in a container's network namespace until its last endpoint leaves. Returns as soon as
+    /// queries are being redirected.
     pub(crate) async fn serve(
         &self,
         endpoint: &str,
@@ -153,7 +154,7 @@ impl ContainerDns {
         }
 
         let mut outcome = self.add(endpoint, ns, querier, dns);
-        // The sender is gone if the endpoint has left.
+        // Waiting fails only if the endpoint has already left, which counts as success.
         let _ = outcome.wait_for(Option::is_some).await;
         outcome.borrow().clone().unwrap_or(Ok(()))
     }
@@ -177,8 +178,8 @@ impl ContainerDns {
             return container.outcome.subscribe();
         }
 
-        let (querier, told) = watch::channel(querier);
-        let (outcome, awaited) = watch::channel(None);
+        let (querier, querier_updates) = watch::channel(querier);
+        let (outcome, outcome_updates) = watch::channel(None);
         let container = ServedContainer {
             querier,
             endpoints: BTreeSet::from([endpoint.to_owned()]),
@@ -190,18 +191,18 @@ impl ContainerDns {
 
         let this = self.clone();
         tokio::spawn(async move {
-            let started = start_server(&ns, &dns, told).await;
+            let started = start_server(&ns, &dns, querier_updates).await;
             this.server_started(id, started);
         });
 
-        awaited
+        outcome_updates
     }
 
     /// Stores a started server, unless the container's last endpoint has left meanwhile.
     fn server_started(&self, id: NetnsId, started: io::Result<RedirectedServer>) {
         let mut state = self.state();
 
-        // A container that left and joined again has started two servers.
+        // If a container leaves and joins again quickly, two servers are started. Keep only the first.
         let container = state.containers.get_mut(&id);
         let Some(container) = container.filter(|container| container.server.is_none()) else {
             return;
@@ -228,8 +229,8 @@ impl ContainerDns {
         state.unsupported |= is_unsupported;
     }
 
-    /// Prepares for the end of the daemon: names that Docker's server could answer with the wrong
-    /// container get no answer.
+    /// Prepares for the daemon's exit, after which queries go to Docker's server. Installs a filter in
+    /// each container that blocks names which Docker could resolve to the wrong container.
     pub(crate) fn leave_guards(&self) {
         for container in self.state().containers.values() {
             if let Some((RedirectedServer { redirect, .. }, dns)) =
@@ -251,7 +252,7 @@ impl ContainerDns {
         self.leave_except(endpoint, None).await;
     }
 
-    /// As [`Self::leave`], but the endpoint stays in one namespace.
+    /// Like [`Self::leave`], but keeps the endpoint in the namespace `kept`.
     pub(crate) async fn leave_except(&self, endpoint: &str, kept: Option<NetnsId>) {
         for (_, container) in self
             .state()
@@ -290,8 +291,8 @@ impl ContainerDns {
         }
     }
 
-    /// Keeps releasing the held sockets that nobody will claim, such as those of containers that
-    /// ended while no daemon ran. Never returns.
+    /// Periodically releases inherited sockets that nothing will claim, such as those of containers
+    /// that exited while no daemon was running. Never returns.
     pub(crate) async fn release_abandoned(self, endpoints: Endpoints) {
         let will_serve = self.dns.is_some() && self.follows_docker;
 
@@ -306,8 +307,8 @@ impl ContainerDns {
                 .collect();
             wanted.extend(self.state().containers.keys().map(|netns| netns.ino));
 
-            // The previous daemon may have ended before it recorded the namespace; updates claim
-            // those soon.
+            // The previous daemon may have exited before it recorded a container's namespace. Such sockets
+            // are claimed soon after startup, so release only those that stay unclaimed for a while.
             let abandoned = weave_sockets::release(|key: &SocketKey, unclaimed| {
                 matches!(key, SocketKey::Container(inode, _) if !wanted.contains(inode))
                     && (!will_serve || unclaimed >= CLEANUP_INTERVAL)
@@ -367,6 +368,7 @@ mod tests {
             text.push(label.len().try_into().unwrap());
             text.extend(label.bytes());
         }
+
         text.extend([0, 0, 1, 0, 1]);
         text
     }
@@ -378,6 +380,7 @@ mod tests {
             .set_read_timeout(Some(Duration::from_secs(10)))
             .unwrap();
         socket.send_to(&query(name), DOCKER_DNS).unwrap();
+
         let mut answer = [0; 512];
         let length = socket.recv(&mut answer).unwrap();
         answer[..length].to_vec()
@@ -388,32 +391,38 @@ mod tests {
         stream
             .set_read_timeout(Some(Duration::from_secs(10)))
             .unwrap();
+
         let query = query(name);
         let length = u16::try_from(query.len()).unwrap();
         stream.write_all(&length.to_be_bytes()).unwrap();
         stream.write_all(&query).unwrap();
+
         let mut length = [0; 2];
         stream.read_exact(&mut length).unwrap();
         let mut answer = vec![0; u16::from_be_bytes(length).into()];
         stream.read_exact(&mut answer).unwrap();
+
         answer
     }
 
     /// Imitates Docker's DNS server with the response "no such name".
     fn spawn_fake_docker_dns() {
-        let answer = |query: &[u8]| {
+        fn answer(query: &[u8]) -> Vec<u8> {
             let mut answer = query.to_vec();
             answer[2..4].copy_from_slice(&[0x81, 0x83]);
             answer
-        };
+        }
+
         let udp = UdpSocket::bind(DOCKER_DNS).unwrap();
         let tcp = std::net::TcpListener::bind(DOCKER_DNS).unwrap();
+
         std::thread::spawn(move || {
             let mut request = [0; 512];
             while let Ok((length, from)) = udp.recv_from(&mut request) {
                 udp.send_to(&answer(&request[..length]), from).unwrap();
             }
         });
+
         std::thread::spawn(move || {
             let (mut stream, _) = tcp.accept().unwrap();
             let mut length = [0; 2];
@@ -464,12 +473,14 @@ mod tests {
         ns.run(|| run("ip", "link set lo up")).await.unwrap();
         ns.run(spawn_fake_docker_dns).await.unwrap();
         let (_server, container_dns) = start_dns(zone());
+
         for endpoint in ["one", "two"] {
             container_dns
                 .serve(endpoint, ns.clone(), DnsClient::container("web"))
                 .await
                 .unwrap();
         }
+
         let started = |container_dns: &ContainerDns| {
             container_dns
                 .state()
@@ -477,14 +488,17 @@ mod tests {
                 .get(&ns.id())
                 .map(|s| s.server.is_some())
         };
-        let request = ns
+
+        let (over_udp, over_tcp) = ns
             .run(|| (resolve("db"), resolve_over_tcp("db")))
             .await
             .unwrap();
-        assert_eq!((code(&request.0), code(&request.1)), (3, 3));
+        assert_eq!((code(&over_udp), code(&over_tcp)), (3, 3));
         assert_eq!(container_dns.dns.as_ref().unwrap().counts().forwarded, 2);
+
         container_dns.leave("one").await;
         assert_eq!(started(&container_dns), Some(true));
+
         container_dns.leave("two").await;
         assert_eq!(started(&container_dns), None);
         assert_eq!(code(&ns.run(|| resolve("db")).await.unwrap()), 3);
@@ -495,7 +509,8 @@ mod tests {
         );
     }
 
-    /// Docker's server knows no projects, and may learn of a container while it has the query.
+    /// Docker's server doesn't separate Compose projects. If another project's container starts while a
+    /// forwarded query is in flight, Docker's answer must not reach the client.
     #[tokio::test]
     #[ignore = "needs root"]
     async fn docker_cannot_answer_with_a_container_that_has_started_meanwhile() {
@@ -541,6 +556,7 @@ mod tests {
     async fn an_old_kernel_is_tried_once() {
         let ns = in_new_netns(|| Netns::current().unwrap());
         let (_server, container_dns) = start_dns(zone());
+
         let container = ServedContainer {
             endpoints: BTreeSet::from(["one".to_owned()]),
             querier: watch::Sender::new(DnsClient::Unknown),
@@ -548,10 +564,12 @@ mod tests {
             outcome: watch::Sender::default(),
         };
         container_dns.state().containers.insert(ns.id(), container);
+
         container_dns.server_started(ns.id(), Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP)));
         let served = container_dns
             .serve("two", ns, DnsClient::container(""))
             .await;
+
         assert_eq!(served.unwrap_err(), UNSUPPORTED);
         assert!(container_dns.state().unsupported && container_dns.state().containers.is_empty());
     }

@@ -1,7 +1,7 @@
 //! Docker network driver: creates networks and endpoints, and connects containers to them
 //! (control.md 4.9, 4.10).
 //!
-//! `Plugin` holds the state that all drivers share, and has one method for each call of the driver
+//! `Plugin` contains the state that all drivers share, and has one method for each call of the driver
 //! protocol. A `NetworkDriver` describes one of the sockets at which Docker finds the plugin.
 
 use std::fs;
@@ -42,9 +42,9 @@ pub struct NetworkDriver {
 /// Kind of an IPAM driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IpamDriver {
-    /// That of Weave Net, for the networks of its own drivers.
+    /// Weave Net's IPAM driver, for networks that use weave's own network drivers.
     Mesh,
-    /// That for Docker's bridges, which stand for named networks.
+    /// IPAM driver for the Docker bridge networks that represent named networks.
     Bridge,
 }
 
@@ -92,7 +92,7 @@ impl DriverScope {
 }
 
 /// True if the Docker engine of this host uses a cluster store (possible up to release 20.10).
-/// Looks at files and processes, because the engine may still be starting and cannot be asked.
+/// Inspects files and processes, because the engine may still be starting and not answer requests.
 fn has_cluster_store(root: &Path) -> bool {
     let processes = fs::read_dir(root.join("proc"))
         .into_iter()
@@ -109,7 +109,7 @@ fn mentions_cluster_store(file: PathBuf) -> bool {
     fs::read_to_string(file).is_ok_and(|text| text.contains("cluster-store"))
 }
 
-/// Returns whether a directory in `/proc` is that of the Docker engine.
+/// Returns whether a process directory in `/proc` belongs to the Docker engine.
 fn is_docker_process(process: &Path) -> bool {
     let name = fs::read_to_string(process.join("comm"));
 
@@ -125,18 +125,19 @@ fn is_docker_process(process: &Path) -> bool {
 pub struct Plugin<B> {
     /// Source of addresses and interfaces.
     pub backend: B,
-    /// Work that is left for the daemon.
+    /// Work that was deferred while the daemon was unavailable.
     pub(crate) backlog: Backlog,
     /// Address of the Docker engine; `None` if there is none.
     pub docker: Option<EngineUrl>,
-    /// Names of the driver with [`IpamDriver::Bridge`], and of that with [`IpamDriver::Mesh`].
+    /// Names of weave's drivers: first the one with [`IpamDriver::Bridge`], then the one with
+    /// [`IpamDriver::Mesh`].
     pub drivers: Vec<String>,
     /// Networks with their options.
     pub networks: Arc<DockerNetworkStore>,
-    /// Whether all networks have a multicast route, if Docker itself runs this plugin (a managed or
-    /// "v2" plugin). Otherwise `None`: each network has its own option.
+    /// Set if Docker itself runs this plugin (a managed or "v2" plugin), in which case it decides for
+    /// all networks whether they get a multicast route. If `None`, each network has its own option.
     pub v2_multicast: Option<bool>,
-    /// `None` in the standby process.
+    /// Access to container management in the daemon; `None` in the standby process.
     pub(crate) containers: Option<ContainerServices>,
     pub(crate) changes: PendingNetworkChanges,
     pub(crate) promised: PromisedAddresses,
@@ -155,7 +156,8 @@ impl<B: PluginBackend> Plugin<B> {
         Ok(self.docker.as_ref().ok_or(NoEngine)?)
     }
 
-    /// Carries out the removals that the standby process has confirmed to Docker.
+    /// Carries out the removals that the standby process reported to Docker as done while the daemon
+    /// was unavailable.
     pub(crate) async fn catch_up(&self) {
         if B::STANDBY {
             return;
@@ -180,13 +182,15 @@ impl<B: PluginBackend> Plugin<B> {
 
     /// Handles `CreateNetwork`.
     pub(super) fn create_network(&self, request: &PluginRequest) -> Result<(), PluginRefusal> {
-        // Docker sends this request for each network on each node to a managed plugin.
+        // A managed plugin receives this request for every network on every node. It uses its own
+        // multicast setting instead of the request's options.
         let multicast = match self.v2_multicast {
             Some(multicast) => Some(multicast),
             None => options::multicast_of_request(request.options.as_ref())?,
         };
 
-        // Docker's IPAM driver `null` gives no addresses, and calls that 0.0.0.0/0.
+        // Skip subnets from Docker's `null` IPAM driver. It assigns no addresses, and reports 0.0.0.0/0
+        // as a placeholder.
         let subnets: Vec<_> = request
             .ipv4_data
             .iter()
@@ -229,8 +233,8 @@ impl<B: PluginBackend> Plugin<B> {
         self.add_network(&request.network_id, known)
     }
 
-    /// Handles `CreateEndpoint`. The answer has the addresses that Docker has not chosen itself; it
-    /// refuses others.
+    /// Handles `CreateEndpoint`. The response contains only the addresses that Docker left unset,
+    /// because Docker rejects a response that includes any others.
     pub(super) async fn create_endpoint(
         &self,
         request: &PluginRequest,
@@ -282,7 +286,8 @@ impl<B: PluginBackend> Plugin<B> {
             tracing::warn!(%error, endpoint = id.as_str(), "cannot remove the interface of a Docker endpoint");
         }
 
-        // An endpoint gets a DNS server only while it has a record, so this comes last.
+        // Stop the DNS server last. While the endpoint's record exists, a new server could still be
+        // started for it.
         self.end_services(id).await;
     }
 
@@ -293,7 +298,8 @@ impl<B: PluginBackend> Plugin<B> {
         }
     }
 
-    /// Waits until the container may have the endpoint.
+    /// Asks the container tracker whether the container may join the endpoint, and waits for the
+    /// decision.
     async fn admit(&self, request: &PluginRequest) -> Result<JoinAdmission, PluginRefusal> {
         let mut wants_multicast_route = self.multicast(&request.network_id).await?;
 
@@ -320,8 +326,8 @@ impl<B: PluginBackend> Plugin<B> {
         Ok(answer.await.ok_or(PluginRefusal::NotRunning)??)
     }
 
-    /// Handles `Join`. Docker appends a number to the prefix, and adds an interface with a default
-    /// route.
+    /// Handles `Join`. Docker names the interface by appending a number to `DstPrefix`. As the response
+    /// has no gateway, Docker also adds an interface of its own for the default route.
     pub(super) async fn join(&self, request: &PluginRequest) -> Result<Value, PluginRefusal> {
         let admission = self.admit(request).await?;
 
@@ -340,7 +346,7 @@ impl<B: PluginBackend> Plugin<B> {
         }))
     }
 
-    /// Handles `EndpointOperInfo`. Docker would ignore an error.
+    /// Handles `EndpointOperInfo`. Returns no error, because Docker would ignore it.
     pub(super) async fn finish_endpoint(&self, id: &EndpointId) {
         if let Some(containers) = &self.containers {
             containers.lifecycle.endpoint_info(id.clone()).await;
@@ -356,7 +362,7 @@ impl<B: PluginBackend> Plugin<B> {
         }
     }
 
-    /// Returns whether a network has a multicast route. Docker is asked about an unknown one.
+    /// Returns whether a network needs a multicast route. Looks up unknown networks in Docker's API.
     async fn multicast(&self, network: &DockerNetworkId) -> Result<bool, PluginRefusal> {
         if let Some(multicast) = self.v2_multicast {
             return Ok(multicast);
@@ -369,8 +375,8 @@ impl<B: PluginBackend> Plugin<B> {
             }
         }
 
-        // Docker is silent while it starts. A needless route does less harm than a container that
-        // stays down.
+        // The network may still be unknown, because Docker's API doesn't answer while Docker starts.
+        // Add the route in that case: a needless route does less harm than failing the container.
         let known = self.networks.get(network);
         Ok(known.is_none_or(|known| known.multicast.unwrap_or(known.held.is_some())))
     }
@@ -386,32 +392,43 @@ fn parse_mac(text: &str) -> Option<Mac> {
 mod tests {
     use super::*;
 
+    fn write_file(root: &Path, path: &str, text: &str) {
+        let path = root.join(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+
     #[test]
     fn cluster_store_is_found_in_configuration_and_arguments() {
         let dir = tempfile::tempdir().unwrap();
-        let write = |path: &str, text: &str| {
-            let path = dir.path().join(path);
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(path, text).unwrap();
-        };
-        write("proc/7/comm", "grep\n");
-        write("proc/7/cmdline", "grep\0--cluster-store\0");
-        write("proc/8/comm", "dockerd\n");
-        write("proc/8/cmdline", "dockerd\0--data-root\0/d\0");
-        assert!(!has_cluster_store(dir.path()));
-        write("proc/8/cmdline", "dockerd\0--cluster-store=etcd://e\0");
-        assert!(has_cluster_store(dir.path()));
-        write("proc/8/cmdline", "dockerd\0");
-        write(
+        let root = dir.path();
+
+        write_file(root, "proc/7/comm", "grep\n");
+        write_file(root, "proc/7/cmdline", "grep\0--cluster-store\0");
+        write_file(root, "proc/8/comm", "dockerd\n");
+        write_file(root, "proc/8/cmdline", "dockerd\0--data-root\0/d\0");
+        assert!(!has_cluster_store(root));
+
+        write_file(
+            root,
+            "proc/8/cmdline",
+            "dockerd\0--cluster-store=etcd://e\0",
+        );
+        assert!(has_cluster_store(root));
+
+        write_file(root, "proc/8/cmdline", "dockerd\0");
+        write_file(
+            root,
             "etc/docker/daemon.json",
             "{\"cluster-store\": \"etcd://e\"}",
         );
-        assert!(has_cluster_store(dir.path()));
+        assert!(has_cluster_store(root));
     }
 
     #[test]
     fn mac_addresses_are_parsed() {
         assert_eq!(parse_mac("02:42:0A:00:00:01"), Some([2, 0x42, 10, 0, 0, 1]));
+
         for bad in [
             "",
             "02:42:0a:00:00",

@@ -1,5 +1,6 @@
-//! Completes the network of a container of the network driver, once Docker has set up its
-//! interfaces (control.md 4.9): the filters on `docker_gwbridge`, and `/etc/hosts`.
+//! Finishes the network setup of a container that uses weave's network driver, once Docker has
+//! created its interfaces (control.md 4.9). This installs the filters on `docker_gwbridge` and
+//! corrects `/etc/hosts`.
 
 use std::io;
 use std::net::IpAddr;
@@ -24,12 +25,12 @@ const HAIRPIN: ContainerFeature = ContainerFeature {
     advice: "connect to the container by its name, or remove userland-proxy from /etc/docker/daemon.json and restart Docker",
 };
 
-/// Moment at which the steps run.
+/// Event that causes the finishing steps to run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FinishingTrigger {
     /// The container has joined a network.
     Join,
-    /// Docker has described the running container.
+    /// The daemon has inspected the running container through Docker's API.
     Update,
 }
 
@@ -47,7 +48,8 @@ pub(crate) async fn complete(
         .await;
     let guest = Netlink::open(ns).await?;
 
-    // The default route is Docker's last step.
+    // Docker adds the default route last, so its presence shows that the container's interface on
+    // `docker_gwbridge` is ready.
     if routes::has_default(&guest).await?
         && let Some(port) = gwbridge::GwbridgePort::find(netlink, ns).await?
     {
@@ -66,8 +68,9 @@ pub(crate) async fn complete(
     Ok(())
 }
 
-/// Confines the container with the full ID `id` to the addresses that Docker has recorded for it on
-/// `docker_gwbridge`. They replace those that were read in the starting container.
+/// Restricts the container with the full ID `id` to the addresses that Docker has recorded for it on
+/// `docker_gwbridge`. These replace the addresses that were read from inside the container while it
+/// was starting.
 pub(crate) async fn confine(
     host: &DockerHost,
     id: &ContainerId,
@@ -102,7 +105,7 @@ pub(crate) async fn confine(
     port.confine(mac, &addresses).await
 }
 
-/// Removes the lines for an endpoint that has left its container from the hosts file.
+/// Removes an endpoint's lines from the hosts file of the container that it has left.
 pub(super) async fn remove_from_hosts(host: &DockerHost, endpoint: &EndpointId) {
     let endpoint = endpoint.as_str();
     let port = plugin_pair::port(endpoint);
@@ -122,8 +125,8 @@ pub(super) async fn remove_from_hosts(host: &DockerHost, endpoint: &EndpointId) 
     }
 }
 
-/// Corrects the line for one address in the hosts file of a starting container. Its first update
-/// reports a failure.
+/// Corrects the line for one address in the hosts file of a starting container. Errors are ignored,
+/// because the container's first update edits the file again and reports them.
 pub(crate) fn correct_hosts_early(container: &DockerContainer, address: IpAddr) {
     let _ = edit_hosts(
         container.hosts_file.as_deref(),
@@ -154,7 +157,8 @@ fn correct_hosts(
         },
     );
 
-    // A running container may have put anything into the file.
+    // Report a failure only while the container joins. Once it runs, it may have written anything
+    // to the file itself.
     if edited.is_ok() || trigger == FinishingTrigger::Join {
         for interface in interfaces {
             hosts_file::FEATURE.record_at(interface.port.index, edited.as_ref().copied());
@@ -165,7 +169,7 @@ fn correct_hosts(
 fn check_hairpin(port: &gwbridge::GwbridgePort, container: &DockerContainer) {
     let link = port.link();
 
-    // Docker sets this flag exactly if it runs without its proxy.
+    // Docker sets the hairpin flag if and only if it runs without its userland proxy.
     if link.port.is_some_and(|flags| flags.hairpin) && !container.published.is_empty() {
         let reason = "Docker runs with userland-proxy=false, and forwards nothing between containers on docker_gwbridge";
         HAIRPIN.record_at(link.index, Err(reason));

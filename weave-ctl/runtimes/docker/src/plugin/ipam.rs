@@ -1,8 +1,8 @@
 //! IPAM driver: address pools of Docker networks, backed by the weave allocator (control.md 4.9).
 //!
-//! The allocator knows only IPv4 addresses. In an IPv6 pool (`docker network create --ipv6`), an
-//! allocated IPv4 address stands for the IPv6 address at the same offset, so that no two hosts use
-//! the same one.
+//! The allocator knows only IPv4 addresses. For an IPv6 pool (`docker network create --ipv6`), the
+//! driver allocates an IPv4 address and hands out the IPv6 address at the same offset, so that no
+//! two hosts use the same address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -21,7 +21,8 @@ use crate::EngineUrl;
 
 /// Time within which Docker creates the endpoint for an address that it has asked for.
 const UNTIL_ENDPOINT: Duration = Duration::from_secs(60);
-/// Prefix length from which an `ip_range` can't spare two addresses.
+/// An `ip_range` with at least this prefix length is too small to waste its first and last address,
+/// so those are handed out first.
 const SMALL_RANGE: u8 = 28;
 
 /// Addresses that Docker has asked for, but that no interface has yet.
@@ -59,7 +60,7 @@ enum AddressChoice<'a> {
     AnyBut(&'a BTreeSet<Address>),
 }
 
-/// Addresses of a Docker network. Its text is the ID by which Docker refers to it.
+/// Address pool of a Docker network. Its `Display` form is the pool ID that Docker uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AddressPool {
     /// Subnet, and the range within it to allocate from.
@@ -77,8 +78,8 @@ impl fmt::Display for AddressPool {
 }
 
 impl AddressPool {
-    /// Reads the pool of `RequestPool`. The defaults stand in for a subnet that the request does
-    /// not name.
+    /// Parses the pool in a `RequestPool` call. Uses `default` or `default6` if the request names no
+    /// subnet.
     pub(super) fn from_request(
         request: &PluginRequest,
         default: Cidr,
@@ -132,7 +133,8 @@ impl AddressPool {
         }
     }
 
-    /// Returns the allocator's address for an address of the pool; `None` if it has none.
+    /// Converts an address of the pool to the IPv4 address that the allocator tracks for it, if there
+    /// is one.
     fn to_allocator(self, ip: IpAddr) -> Option<Address> {
         match (self, ip) {
             (Self::V4(..), IpAddr::V4(ip)) => Some(ip.into()),
@@ -143,7 +145,7 @@ impl AddressPool {
         }
     }
 
-    /// Returns the address of the pool for which an address of the allocator stands.
+    /// Converts an address from the allocator to the corresponding address of the pool.
     fn to_docker(self, addr: Address) -> Option<IpNetwork> {
         match self {
             Self::V4(subnet, _) => Some(Cidr { addr, ..subnet }.into()),
@@ -213,8 +215,8 @@ impl<B: PluginBackend> Plugin<B> {
         }
 
         let wanted = parse_address(wanted)?;
-        // Each host asks for the same gateway and auxiliary addresses, so they are avoided instead
-        // of claimed.
+        // While Docker creates the network, it requests the gateway and auxiliary addresses. All hosts
+        // request the same ones, so don't claim them; allocations skip them instead.
         if let Some(IpAddr::V4(ip)) = wanted
             && self.is_creating(pool)
         {
@@ -239,8 +241,8 @@ impl<B: PluginBackend> Plugin<B> {
         self.promise(pool, ip).await
     }
 
-    /// Takes any free address of a pool. The allocator takes an `ip_range` for a subnet, and skips
-    /// its first and last address.
+    /// Takes any free address of a pool. The allocator treats an `ip_range` as a subnet and never hands
+    /// out its first or last address, so this method claims those two explicitly.
     async fn take_any(
         &self,
         pool: AddressPool,
@@ -304,17 +306,17 @@ impl<B: PluginBackend> Plugin<B> {
         claimed
     }
 
-    /// Holds the named network of a pool, if it has one.
+    /// Registers this host as a user of the named network that the pool belongs to, if there is one.
     async fn hold_pool(&self, pool: AddressPool) -> Result<(), PluginRefusal> {
         let is_named =
             matches!(pool, AddressPool::V4(subnet, _) if self.backend.networks().admits(subnet));
         if is_named && self.networks.with_pool(pool).is_empty() {
-            // `CreateEndpoint` asks again, and reports a failure.
+            // Ignore a failure here. `CreateEndpoint` repeats the lookup and reports the error.
             let _ = self.look_up().await;
         }
 
-        // If several Docker networks have this pool, `CreateEndpoint` refuses those that have no
-        // right to it.
+        // Several Docker networks can share this pool, and one success is enough. `CreateEndpoint`
+        // later refuses endpoints on the networks that aren't entitled to the subnet.
         let mut outcome = Ok(());
         for id in self.networks.with_pool(pool).into_keys() {
             outcome = self.settle(&id).await.map(drop);
@@ -326,7 +328,8 @@ impl<B: PluginBackend> Plugin<B> {
         outcome
     }
 
-    /// Returns the addresses of a pool that no container may get, and that were never allocated.
+    /// Returns the pool's gateway and auxiliary addresses. No container may get them, and the allocator
+    /// has no record of them.
     fn reserved(&self, pool: AddressPool) -> BTreeSet<Address> {
         let networks = self.networks.with_pool(pool).into_values();
 
@@ -364,7 +367,8 @@ impl<B: PluginBackend> Plugin<B> {
                     self.docker.as_ref(),
                 )
                 .await?;
-            // The allocator doesn't know that another request is about to claim this one.
+            // Another request may be about to claim this address without the allocator knowing yet. In that
+            // case, allocate again.
             if self.promised.add(address.ip()) {
                 return Ok(address);
             }
@@ -421,6 +425,7 @@ mod tests {
             ..PluginRequest::default()
         };
         let default6 = has_default6.then(|| Ipv6Range::new(default(), "fd77::/64").unwrap());
+
         let pool = AddressPool::from_request(&request, default(), default6);
         pool.map(|pool| pool.to_string())
             .map_err(|error| error.to_string())
@@ -448,6 +453,7 @@ mod tests {
                 id
             );
         }
+
         assert_eq!(
             AddressPool::from_id("weavepool", default()).unwrap(),
             AddressPool::V4(default(), default())
@@ -465,6 +471,7 @@ mod tests {
                 .unwrap_err()
                 .contains("too small")
         );
+
         for bad in [
             "",
             "weave-",

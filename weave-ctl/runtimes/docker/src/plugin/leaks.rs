@@ -22,12 +22,13 @@ use crate::client;
 /// starting container only after a while.
 const GRACE: Duration = Duration::from_secs(30);
 
-/// Addresses that nothing seems to use, with the time since which that is so.
+/// Addresses that appear to be unused, each with the time at which that was first noticed.
 #[derive(Default)]
 pub(super) struct UnusedAddresses(BTreeMap<Ipv4Addr, Instant>);
 
 impl UnusedAddresses {
-    /// Replaces the addresses, and returns those that have been unused for long enough.
+    /// Updates the set to `unused`, then removes and returns the addresses that have been unused for
+    /// the whole grace period.
     fn update(&mut self, unused: BTreeSet<Ipv4Addr>, now: Instant) -> Vec<Ipv4Addr> {
         self.0.retain(|address, _| unused.contains(address));
         for address in unused {
@@ -40,14 +41,14 @@ impl UnusedAddresses {
 }
 
 impl Plugin<Endpoints> {
-    /// Compares the addresses that were allocated for Docker with its running `containers`, and its
-    /// networks.
+    /// Releases addresses that were allocated for Docker, but that neither its running `containers` nor
+    /// its networks have used during the grace period.
     pub(super) async fn release_leaked(
         &self,
         containers: &[Value],
         unused: &mut UnusedAddresses,
     ) -> Result<(), PluginRefusal> {
-        // The allocator records an address of Docker under the address itself.
+        // The allocator records Docker's addresses with the address itself as the owner's name.
         let owners = self.backend.control().owners().await.map_err(Error::from)?;
         let mut candidates: BTreeSet<Ipv4Addr> = owners
             .iter()
@@ -63,7 +64,7 @@ impl Plugin<Endpoints> {
 
         if !candidates.is_empty() {
             let networks: Vec<Value> = client::get(self.engine()?, "/networks").await?;
-            let stand_ins = self
+            let ipv4_range = self
                 .backend
                 .ipv6_range()
                 .map(|all| all.range())
@@ -74,7 +75,7 @@ impl Plugin<Endpoints> {
                 .filter_map(|network| network["IPAM"]["Config"].as_array())
                 .flatten()
             {
-                for address in held_by_subnet(config, &used, stand_ins) {
+                for address in in_use_by_subnet(config, &used, ipv4_range) {
                     candidates.remove(&address);
                 }
             }
@@ -105,13 +106,13 @@ fn addresses_of_container(container: &Value) -> Vec<IpAddr> {
         .collect()
 }
 
-/// Returns the allocator's addresses for the gateway and auxiliary addresses in one IPAM
-/// configuration of a network. In an IPv6 subnet, also those in `stand_ins` that stand for the
-/// `used` addresses (see [`super::ipam`]).
-fn held_by_subnet(
+/// Returns the allocated addresses that one IPAM configuration of a network keeps in use: its
+/// gateway and auxiliary addresses. For an IPv6 subnet, the result also includes the IPv4 addresses
+/// in `ipv4_range` that back the `used` IPv6 addresses (see [`super::ipam`]).
+fn in_use_by_subnet(
     config: &Value,
     used: &BTreeSet<IpAddr>,
-    stand_ins: Option<Cidr>,
+    ipv4_range: Option<Cidr>,
 ) -> Vec<Ipv4Addr> {
     let auxiliary = config["AuxiliaryAddresses"]
         .as_object()
@@ -123,13 +124,13 @@ fn held_by_subnet(
         .filter_map(address);
 
     let subnet = config["Subnet"].as_str().unwrap_or_default();
-    let ipv6 = stand_ins.and_then(|range| Ipv6Range::new(range, subnet).ok());
+    let ipv6 = ipv4_range.and_then(|range| Ipv6Range::new(range, subnet).ok());
 
     reserved
         .chain(used.iter().copied().filter(IpAddr::is_ipv6))
-        .filter_map(|held| match held {
-            IpAddr::V4(held) => Some(held),
-            IpAddr::V6(held) => ipv6?.implied_by(held).map(Ipv4Addr::from),
+        .filter_map(|ip| match ip {
+            IpAddr::V4(ip) => Some(ip),
+            IpAddr::V6(ip) => ipv6?.implied_by(ip).map(Ipv4Addr::from),
         })
         .collect()
 }
@@ -160,7 +161,7 @@ mod tests {
         let config = json!({"Subnet": "fd07::/64", "Gateway": "fd07::1"});
         let used = ["fd07::5".parse().unwrap()].into();
 
-        let held = held_by_subnet(&config, &used, "10.32.0.0/12".parse().ok());
-        assert_eq!(held, [1, 5].map(|last| Ipv4Addr::new(10, 32, 0, last)));
+        let in_use = in_use_by_subnet(&config, &used, "10.32.0.0/12".parse().ok());
+        assert_eq!(in_use, [1, 5].map(|last| Ipv4Addr::new(10, 32, 0, last)));
     }
 }

@@ -1,4 +1,8 @@
-//! Docker's list of networks, which has what Docker doesn't tell its plugins.
+//! Reads the list of networks from Docker's API.
+//!
+//! Docker's plugin calls omit some facts about a network, such as its name. A `ListedDockerNetwork`
+//! supplies them for the plugin's own records, and reveals misconfigured networks that `weave
+//! doctor` should report.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +19,11 @@ use crate::EngineUrl;
 use crate::client::{self, DockerError};
 use crate::placement::{PROJECT_LABEL, SavedPlacement};
 
-/// Docker network through which containers of plugins reach the outside.
+/// Docker network through which containers on plugin networks reach the outside world.
 pub(super) const GATEWAY_BRIDGE: &str = GWBRIDGE;
-/// Docker's driver for the networks that stand for named ones.
+/// Driver of the Docker networks that represent weave's named networks.
 pub(super) const BRIDGE: &str = "bridge";
-/// Blocks from which Docker takes subnets by default, each with the prefix length of those.
+/// Docker's default address pools: each block, and the prefix length of the subnets cut from it.
 const BUILT_IN_POOLS: [(&str, u64); 2] = [("172.16.0.0/12", 16), ("192.168.0.0/16", 20)];
 
 /// Network in the list.
@@ -42,8 +46,9 @@ pub(super) async fn list(host: &EngineUrl) -> Result<Vec<ListedDockerNetwork>, D
     client::get(host, "/networks").await
 }
 
-/// Returns a warning if bridge networks have names that `is_named` accepts, as on a host without
-/// `weave compose setup`, or if a project has got them since that command.
+/// Returns a warning about plain bridge networks that should be on weave. That applies if `is_named`
+/// accepts a bridge's name, as on a host where `weave compose setup` was never run, or if the bridge
+/// was added to a project after that command.
 pub(super) fn local_bridges(
     listed: &[ListedDockerNetwork],
     drivers: &[String],
@@ -73,9 +78,11 @@ fn cidr(value: &Value) -> Option<Cidr> {
     value.as_str()?.parse().ok()
 }
 
-/// Returns whether Docker has chosen the subnet of an IPAM configuration. `info` is the engine's
-/// description of itself. Docker doesn't say so, but a new network shows a gateway only then, or if
-/// the user has given both.
+/// Returns whether Docker, and not the user, chose the subnet of an IPAM configuration. `info` is the
+/// engine's `/info` response.
+///
+/// Docker doesn't record who chose a subnet. But a new network lists a gateway only if Docker chose
+/// the subnet, or if the user gave both subnet and gateway.
 #[must_use]
 pub fn is_automatic(config: &Value, info: &Value) -> bool {
     let Some(subnet) = cidr(&config["Subnet"]) else {
@@ -103,14 +110,14 @@ fn is_from_pool(subnet: Cidr, base: Option<Cidr>, size: Option<u64>) -> bool {
 }
 
 impl ListedDockerNetwork {
-    /// Returns whether the network has one of these drivers, or is a bridge that gets its addresses
-    /// from the first.
+    /// Returns whether the network uses one of `drivers`, or is a bridge whose IPAM driver is the first
+    /// of them.
     pub(super) fn is_of(&self, drivers: &[String]) -> bool {
         (!self.driver.is_empty() && drivers.contains(&self.driver)) || self.is_bridge_of(drivers)
     }
 
-    /// Returns whether Compose has created the network for a project that is set up for weave, and
-    /// has allocated its addresses.
+    /// Returns whether the network belongs to a Compose project that is set up for weave, but still uses
+    /// Docker's default IPAM driver.
     fn is_new_in_project(&self) -> bool {
         let project = self
             .labels
@@ -136,7 +143,7 @@ impl ListedDockerNetwork {
             .unwrap_or_default()
     }
 
-    /// Returns the record of the network. `drivers` are those of weave.
+    /// Builds the plugin's record for this network. `drivers` are the names of weave's drivers.
     pub(super) async fn describe(
         &self,
         host: &EngineUrl,
@@ -195,8 +202,8 @@ impl ListedDockerNetwork {
         known
     }
 
-    /// Returns a warning if this is a gateway bridge that connects its containers. The one that
-    /// Docker creates doesn't.
+    /// Returns a warning if this is `docker_gwbridge` and it lets containers reach each other. When
+    /// Docker creates that bridge itself, it disables such traffic.
     pub(super) fn open_gateway(&self) -> Option<Notice> {
         const ICC: &str = "com.docker.network.bridge.enable_icc";
 
@@ -226,6 +233,7 @@ mod tests {
             ipam: json!({"Driver": "weave", "Config": [{"Subnet": "10.40.0.0/22"}]}),
             ..ListedDockerNetwork::default()
         };
+
         let described = listed
             .describe(
                 &EngineUrl::default_socket(),
@@ -241,6 +249,7 @@ mod tests {
         let built_in = json!({"Subnet": "172.18.0.0/16", "Gateway": "172.18.0.1"});
         let other = json!({"Subnet": "10.9.1.0/24", "Gateway": "10.9.1.1"});
         let configured = json!({"DefaultAddressPools": [{"Base": "10.9.0.0/16", "Size": 24}]});
+
         assert!(is_automatic(&built_in, &json!({})));
         assert!(is_automatic(&other, &configured));
         assert!(!is_automatic(&built_in, &configured));
@@ -262,6 +271,7 @@ mod tests {
                 ..ListedDockerNetwork::default()
             },
         );
+
         let notice = local_bridges(&listed, &drivers, |name| name != "own");
         assert!(matches!(notice, Some(Notice::LocalBridges(text)) if text.ends_with(": shop")));
         assert_eq!(

@@ -1,12 +1,12 @@
 //! Docker network plugins (control.md 4.9, 4.10): libnetwork's remote driver protocol, JSON over
 //! HTTP on Unix sockets.
 //!
-//! `server` decodes requests and encodes responses; `driver` implements the network driver, `ipam`
-//! its IPAM driver, and `bridge_ipam` the one for named networks. `finishing` completes the network
-//! of a container, and `container_dns` answers its DNS queries. `named` ties Docker's networks to
-//! named networks, with the help of Docker's `listing`. [`network`] manages the Docker network
-//! `weave`. [`options`] and [`record`] are state files. `standby` answers Docker while the daemon
-//! does not, and leaves it a `backlog`.
+//! `server` decodes requests and encodes responses. `driver` implements the network driver, `ipam`
+//! its IPAM driver, and `bridge_ipam` the IPAM driver for named networks. `finishing` completes a
+//! container's network setup, and `container_dns` answers its DNS queries. `named` maps Docker's
+//! networks to weave's named networks, using the list that `listing` reads from Docker. [`network`]
+//! manages the Docker network `weave`. [`options`] and [`record`] implement state files. `standby`
+//! answers Docker while the daemon is unavailable, and records deferred work in the `backlog`.
 
 pub(crate) mod backend;
 pub(crate) mod backlog;
@@ -35,11 +35,12 @@ use weave_types::address::{Cidr, CidrError};
 use weave_types::ipv6_range::PrefixError;
 use weave_types::network::{InvalidName, Network};
 
-/// Code in the refusals whose cause is that the daemon, or a host that it needs, is unavailable.
-/// Docker saves only the text of an error.
+/// Marker in the text of refusals that are caused by the daemon, or a host that it needs, being
+/// unavailable. Docker saves only the text of an error, so this is how the daemon later finds the
+/// containers that it should start again.
 const UNAVAILABLE_CODE: &str = "[weave-unavailable]";
 
-/// Reason why a request of Docker is refused. Docker shows the text to the user.
+/// Reason why a request from Docker is refused. Docker shows the text to the user.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PluginRefusal {
     #[error("weave is not running on this host; run 'weave doctor' to see why {UNAVAILABLE_CODE}")]
@@ -51,7 +52,7 @@ pub(crate) enum PluginRefusal {
     /// This host can allocate no address until it reaches another one.
     #[error("{0} {UNAVAILABLE_CODE}")]
     CutOff(weave_endpoints::Error),
-    /// Name of the Docker network.
+    /// The Docker network with this name uses Docker's own allocator on a subnet that Docker chose.
     #[error(
         "Docker's own allocator would give the same addresses on each host. Remove the network, and run\n  \
          weave network create {0}\n\
@@ -138,7 +139,8 @@ pub(crate) enum PluginRefusal {
     /// Refusal of the allocator, worded as by Weave Net's plugin, which calls its daemon over HTTP.
     #[error("400 Bad Request: {0}\n")]
     Allocator(weave_endpoints::Error),
-    /// The same for a chosen address on a named network, where no script expects Weave Net's words.
+    /// The allocator refused a user-chosen address on a named network. Unlike `Allocator`, this need not
+    /// keep Weave Net's wording, because no script depends on it.
     #[error(
         "{0}. If 'weave ls' shows a container with this address, remove that one first, or choose another address"
     )]

@@ -1,8 +1,9 @@
-//! Docker networks as named networks (control.md 4.9).
+//! Maps Docker networks to weave's named networks (control.md 4.9).
 //!
-//! Docker doesn't tell a plugin the name of a network, so that comes from Docker's API. This host
-//! holds a named network as long as a Docker network has its name: a bridge with weave's IPAM
-//! driver, or a network of Weave Net's drivers whose subnet is in the pool.
+//! Docker doesn't tell a plugin the name of a network, so the name is looked up in Docker's API.
+//! This host stays registered as a user (`NetworkHolder`) of a named network for as long as a Docker
+//! network has that name. That can be a bridge with weave's IPAM driver, or a network of Weave Net's
+//! drivers whose subnet is in the address pool for named networks.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -27,17 +28,19 @@ use crate::{DockerError, availability};
 
 /// Time within which Docker finishes the creation of a network.
 const CREATION: Duration = Duration::from_secs(30);
-/// Maximum number of offers. Docker asks without end for another pool while it dislikes the answer.
+/// Maximum number of pending pool offers. Docker keeps requesting another pool for as long as it
+/// rejects the answer, so this limit ends the loop.
 const MAX_OFFERS: usize = 128;
 /// Interval at which the networks are compared with Docker's list.
 const INTERVAL: Duration = Duration::from_secs(30);
-/// The same while a network is refused, so that `doctor` soon stops reporting a refusal that an
-/// admin has lifted.
+/// Shorter interval that applies while a network is refused, so that `doctor` soon stops reporting
+/// the refusal once an admin has fixed its cause.
 const REFUSED_INTERVAL: Duration = Duration::from_secs(2);
-/// Delay of that comparison after `CreateNetwork`. Docker lists a network only after the call.
+/// Delay between `CreateNetwork` and the next comparison with Docker's list. Docker lists a new
+/// network only after that call has returned.
 const SOON: Duration = Duration::from_millis(300);
 
-/// Pool that Docker has got for a network which it has yet to create.
+/// Pool that was given to Docker for a network that Docker hasn't finished creating.
 struct PoolOffer {
     pool: AddressPool,
     made: Instant,
@@ -47,8 +50,9 @@ struct PoolOffer {
 #[derive(Default)]
 pub(crate) struct PendingNetworkChanges {
     offers: Mutex<Vec<PoolOffer>>,
-    /// Keeps a release from coming between a hold and its record.
-    holding: tokio::sync::Mutex<()>,
+    /// Locked while registering for a named network and recording that, so that a concurrent release
+    /// cannot run between the two steps.
+    registration: tokio::sync::Mutex<()>,
 }
 
 impl PendingNetworkChanges {
@@ -68,7 +72,7 @@ fn overlapping(table: &Networks, subnet: Cidr) -> Option<&Network> {
         .find(|network| network.subnet.range().overlaps(subnet.range()))
 }
 
-/// Checks that none of the subnets has an address of a named network.
+/// Checks that none of the subnets overlaps a named network.
 fn check_disjoint(table: &Networks, subnets: &[Cidr]) -> Result<(), PluginRefusal> {
     let found = subnets
         .iter()
@@ -98,7 +102,8 @@ impl<B: PluginBackend> Plugin<B> {
                 return Err(PluginRefusal::NotRunning);
             }
 
-            // Docker would reject the default subnet, and ask again without end.
+            // Docker rejects a subnet that overlaps one of the host's routes, and then asks again forever.
+            // Fail with a clear error instead.
             if routes::on_link()
                 .iter()
                 .any(|route| route.overlaps(default))
@@ -126,7 +131,7 @@ impl<B: PluginBackend> Plugin<B> {
         is_offered && self.networks.with_pool(pool).is_empty()
     }
 
-    /// Handles `ReleasePool`, which ends an offer if the creation has failed.
+    /// Handles `ReleasePool`. If the network's creation failed, this also withdraws the pending offer.
     pub(super) fn release_pool(&self, id: &str) {
         self.networks.forget_pool(id);
 
@@ -183,7 +188,7 @@ impl<B: PluginBackend> Plugin<B> {
 
     /// Releases a named network, unless a Docker network needs it.
     async fn release_unused(&self, name: &str) {
-        let _holding = self.changes.holding.lock().await;
+        let _registration = self.changes.registration.lock().await;
         if self.networks.has_named(name) {
             return;
         }
@@ -193,8 +198,8 @@ impl<B: PluginBackend> Plugin<B> {
         }
     }
 
-    /// Returns the subnet of the named network that a Docker network stands for, and makes sure
-    /// that this host holds it. Returns `None` for a part of the default network.
+    /// Registers this host as a user of the named network that a Docker network represents, and returns
+    /// its subnet. Returns `None` if the Docker network is part of the default network.
     pub(super) async fn settle(&self, id: &DockerNetworkId) -> Result<Option<Cidr>, PluginRefusal> {
         if self
             .networks
@@ -213,8 +218,10 @@ impl<B: PluginBackend> Plugin<B> {
             DockerNetworkKind::Duplicating => Err(PluginRefusal::DockerAllocator(
                 known.name.unwrap_or_default(),
             )),
-            DockerNetworkKind::Named => self.hold(id, &known, GatewayChoice::NoneIfNew).await,
-            DockerNetworkKind::Bridge => self.hold(id, &known, self.check_bridge(&known)?).await,
+            DockerNetworkKind::Named => self.register(id, &known, GatewayChoice::NoneIfNew).await,
+            DockerNetworkKind::Bridge => {
+                self.register(id, &known, self.check_bridge(&known)?).await
+            }
         }
     }
 
@@ -236,14 +243,16 @@ impl<B: PluginBackend> Plugin<B> {
             ));
         }
 
-        // Older engines list only a gateway that the user has given.
+        // Older engines list the gateway only if the user specified it, so fall back to weave's choice.
         let gateway = known
             .gateway
             .unwrap_or_else(|| self.gateway_in(subnet).addr);
         Ok(GatewayChoice::At(gateway))
     }
 
-    async fn hold(
+    /// Registers this host as a user of the named network that `known` describes, unless it already is
+    /// one, and returns the subnet.
+    async fn register(
         &self,
         id: &DockerNetworkId,
         known: &DockerNetworkRecord,
@@ -260,16 +269,16 @@ impl<B: PluginBackend> Plugin<B> {
 
         let table = self.backend.networks();
         let holder = NetworkReference::Docker(name.clone());
-        let is_held = table
+        let is_registered = table
             .all()
             .iter()
             .any(|entry| Some(entry.network.subnet) == known.held && entry.local.contains(&holder));
-        if is_held {
+        if is_registered {
             return Ok(known.held);
         }
 
-        // As with Weave Net, a Docker network may share its subnet with containers that have
-        // `WEAVE_CIDR`.
+        // Weave Net lets a Docker network share its subnet with containers that use `WEAVE_CIDR`. If
+        // there are such containers, leave the subnet in the default network.
         if let Some(subnet) = subnet
             && known.kind == DockerNetworkKind::Named
             && known.held.is_none()
@@ -280,7 +289,7 @@ impl<B: PluginBackend> Plugin<B> {
             return Ok(None);
         }
 
-        let _holding = self.changes.holding.lock().await;
+        let _registration = self.changes.registration.lock().await;
         if self.networks.get(id).is_none() {
             return Err(PluginRefusal::Undescribed);
         }
@@ -294,8 +303,8 @@ impl<B: PluginBackend> Plugin<B> {
         Ok(Some(subnet))
     }
 
-    /// Checks that these addresses put an endpoint on the network that its Docker network stands
-    /// for, and on no other.
+    /// Checks that these addresses put an endpoint on the network that its Docker network represents,
+    /// and on no other.
     pub(super) async fn check_endpoint(
         &self,
         id: &DockerNetworkId,
@@ -328,7 +337,8 @@ impl<B: PluginBackend> Plugin<B> {
         self.docker.is_some() && self.v2_multicast.is_none()
     }
 
-    /// Reads Docker's list of networks during a call from Docker, which is silent while it starts.
+    /// Reads Docker's list of networks while handling a call from Docker. This can fail, because
+    /// Docker's API doesn't answer while Docker is starting.
     pub(super) async fn look_up(&self) -> Result<(), PluginRefusal> {
         if !self.can_look_up() {
             return Err(DockerError::Refused("Docker cannot be asked".to_owned()).into());
@@ -372,13 +382,14 @@ impl<B: PluginBackend> Plugin<B> {
                 continue;
             }
 
-            // Once Docker has restarted, a given subnet looks like one that it has chosen.
+            // After Docker restarts, a subnet that the user specified looks the same as one that Docker
+            // chose. Assume the former for a network whose creation this plugin didn't see.
             if described.kind == DockerNetworkKind::Duplicating {
                 described.kind = DockerNetworkKind::Foreign;
             }
 
-            // If a network was removed in the meantime, it may be this one, which must not be added
-            // again.
+            // If any network was removed while the list was being fetched, it may have been this one. Don't
+            // add it back in that case.
             if self.networks.removals() == removals {
                 self.networks.add(&network.id, described);
             }
@@ -387,7 +398,7 @@ impl<B: PluginBackend> Plugin<B> {
         Ok(listed.into_iter().map(|network| network.id).collect())
     }
 
-    /// Compares the saved networks with Docker's list. Returns false if Docker doesn't answer.
+    /// Deletes the saved networks that Docker no longer lists. Returns false if Docker doesn't answer.
     pub(super) async fn forget_removed(&self) -> bool {
         let asked = Instant::now();
         let before = self.networks.all();
@@ -405,12 +416,12 @@ impl<B: PluginBackend> Plugin<B> {
         true
     }
 
-    /// Keeps the holders of this host in step with Docker's networks. Never returns.
+    /// Keeps this host's registrations for named networks in sync with Docker's networks. Never returns.
     pub(crate) async fn follow_networks(&self) {
         loop {
             let asked = Instant::now();
 
-            // This comes first, as it must not wait for Docker.
+            // Register the saved networks first, so that an unresponsive Docker doesn't delay that.
             let mut has_refusal = self.settle_all().await;
             if self.forget_removed().await {
                 has_refusal = self.settle_all().await;
@@ -435,8 +446,8 @@ impl<B: PluginBackend> Plugin<B> {
         }
     }
 
-    /// Holds the networks whose names are known, and tells `doctor` which ones are at fault.
-    /// Returns whether any is refused.
+    /// Registers all networks whose names are known, and reports the faulty ones to `doctor`. Returns
+    /// whether any network was refused.
     async fn settle_all(&self) -> bool {
         let mut has_refusal = false;
 
@@ -452,7 +463,8 @@ impl<B: PluginBackend> Plugin<B> {
 
             let notice = match checked {
                 _ if self.networks.get(&id).is_none() => None,
-                // Only a new network of this kind is refused. Weave Net may have created this one.
+                // weave refuses to create an internal network inside the default network, but Weave Net may
+                // have created this one. Keep it working, and warn.
                 Ok(None) if known.internal => Some(Notice::NotInternal(format!(
                     "Docker's network {name} is not isolated despite --internal, because it is a part of the default network"
                 ))),
@@ -499,7 +511,7 @@ impl<B: PluginBackend> Plugin<B> {
     }
 }
 
-/// Returns whether Docker may still be creating a network, so that its list lacks it.
+/// Returns whether Docker may still be creating the network, in which case it isn't listed yet.
 fn is_new(known: &DockerNetworkRecord, now: Instant) -> bool {
     known
         .created

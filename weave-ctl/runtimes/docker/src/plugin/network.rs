@@ -1,9 +1,9 @@
 //! Docker network `weave`, which the daemon creates and keeps (control.md 4.9, cli.md 4.15).
 //!
-//! A container refers to its network by the ID, but Docker removes a network as soon as none of its
-//! containers runs. They then cannot start, even with a new network of the same name. So `weave
-//! stop` leaves a network that any container refers to, and the daemon connects stopped containers
-//! to the network that has replaced theirs.
+//! A container refers to its network by ID, but Docker allows a network to be removed as soon as none
+//! of its containers is running. The stopped containers then cannot start, even if a new network has
+//! the same name. So `weave stop` keeps a network that any container refers to, and the daemon's
+//! `WeaveNetworkKeeper` reconnects stopped containers when their network has been replaced.
 
 pub mod named;
 
@@ -28,7 +28,7 @@ use crate::client::{self, DockerError};
 pub const NAME: &str = "weave";
 /// File in the run directory for [`NetworkLock`].
 const LOCK_FILE: &str = "weave-network.lock";
-/// Settings of a container's endpoint that its user has chosen.
+/// Endpoint settings that the user chooses. They are carried over when a container is reconnected.
 const CHOSEN: [&str; 6] = [
     "IPAMConfig",
     "Links",
@@ -93,8 +93,8 @@ struct NetworkUser {
 }
 
 impl NetworkUser {
-    /// Returns the name of a listed container. Its other names are those of links, which have a
-    /// further slash.
+    /// Returns the container's own name. Docker also lists the names of its links, which contain a
+    /// second slash.
     fn name(&self) -> &str {
         self.names
             .iter()
@@ -103,8 +103,8 @@ impl NetworkUser {
             .unwrap_or(self.id.as_str())
     }
 
-    /// Returns the settings for `network`, or for an earlier one with its name. Until its first
-    /// start, a container has them under the name or the part of the ID that its user has given.
+    /// Returns the container's settings for `network`, or for an earlier network with the same name.
+    /// Until the container first starts, Docker keys them by whichever name or ID prefix the user gave.
     fn endpoint(&self, network: &InspectedNetwork) -> Option<&Value> {
         let all = self.network_settings["Networks"].as_object()?;
 
@@ -129,7 +129,7 @@ fn network_id(endpoint: &Value) -> Option<&str> {
 /// Checks that the engine answers.
 ///
 /// # Errors
-/// The reason why not.
+/// If the engine is unreachable or refuses the request.
 pub async fn check(host: &EngineUrl) -> Result<(), DockerError> {
     client::get::<Value>(host, "/version").await.map(drop)
 }
@@ -169,8 +169,8 @@ async fn users(
     Ok(all)
 }
 
-/// Right to create or remove the network. `weave stop` holds it until the daemon has ended, which
-/// would otherwise create the network again.
+/// File lock that is required to create or remove the network. `weave stop` holds it until the daemon
+/// has exited, so that the daemon cannot create the network again.
 #[derive(Debug)]
 pub struct NetworkLock(File);
 
@@ -180,7 +180,7 @@ impl NetworkLock {
     /// # Errors
     /// If its file cannot be opened.
     pub fn try_acquire(run_dir: &Path) -> io::Result<Option<Self>> {
-        // Whoever can open the file can lock it.
+        // Anyone who can open the file can lock it, so make it accessible only to its owner.
         let file = File::options()
             .create(true)
             .append(true)
@@ -197,12 +197,13 @@ impl NetworkLock {
 
 impl Drop for NetworkLock {
     fn drop(&mut self) {
-        // A child process shares the file until it runs its program.
+        // Unlock explicitly. Closing the file isn't enough, because a forked child shares it until it
+        // calls `exec`.
         let _ = self.0.unlock();
     }
 }
 
-/// Reason why the network is not as the options say.
+/// Reason why the Docker network doesn't match the daemon's options.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WeaveNetworkProblem {
     #[error("Docker's network \"{NAME}\" has the driver {0}, which is not this daemon's")]
@@ -215,7 +216,7 @@ pub(crate) enum WeaveNetworkProblem {
     Docker(#[from] DockerError),
 }
 
-/// Keeps the network as the daemon's options say.
+/// Creates the Docker network, and keeps it consistent with the daemon's options.
 pub(crate) struct WeaveNetworkKeeper {
     /// Address of the engine.
     host: EngineUrl,
@@ -240,7 +241,8 @@ impl WeaveNetworkKeeper {
 
     /// Creates the network if it is missing, and connects the containers of an earlier one to it.
     pub(crate) async fn reconcile(&mut self) -> Result<(), WeaveNetworkProblem> {
-        // A full run directory must not leave Docker without the network.
+        // Skip this round only if another process holds the lock. If the lock file cannot be created,
+        // as on a full disk, continue without it so that Docker still gets its network.
         let lock = NetworkLock::try_acquire(&self.run_dir);
         if matches!(lock, Ok(None)) {
             return Ok(());
@@ -267,8 +269,9 @@ impl WeaveNetworkKeeper {
             .map_or(Ok(()), |subnet| Err(WeaveNetworkProblem::Subnet(subnet)))
     }
 
-    /// Returns the subnet of a network that weave or Weave Net has created for another default
-    /// subnet. A network with other settings is the user's, and is never replaced.
+    /// Returns the network's subnet if weave or Weave Net created it for a different default subnet.
+    /// Returns `None` for a network with non-standard settings, which the user created and which is
+    /// never replaced.
     fn former_subnet(&self, network: &InspectedNetwork) -> Option<String> {
         let [config] = network.ipam["Config"].as_array()?.as_slice() else {
             return None;
@@ -283,8 +286,8 @@ impl WeaveNetworkKeeper {
         (is_standard && subnet != self.subnet.to_string()).then(|| subnet.to_owned())
     }
 
-    /// Only a starting daemon replaces the network: at other times a container may be just
-    /// restarting.
+    /// Returns whether to recreate the network with the current default subnet. This only happens when
+    /// the daemon starts; later, a network may look unused merely because a container is restarting.
     async fn should_replace(&self, network: &InspectedNetwork) -> Result<bool, DockerError> {
         if self.known.is_some()
             || self.former_subnet(network).is_none()
@@ -345,14 +348,14 @@ impl WeaveNetworkKeeper {
         Ok(())
     }
 
-    /// Replaces the settings of a stopped container in one request, so that an interruption loses
-    /// none.
+    /// Connects a stopped container to `network` with its previous settings. This takes a single
+    /// request, so that an interruption cannot lose the settings.
     async fn reconnect(
         &self,
         id: &ContainerId,
         network: &InspectedNetwork,
     ) -> Result<(), DockerError> {
-        // The list of containers has no aliases.
+        // Inspect the container, because Docker's container list omits the aliases.
         let container: NetworkUser =
             client::get(&self.host, &format!("/containers/{id}/json")).await?;
         let Some(endpoint) = container.endpoint(network) else {
@@ -374,7 +377,7 @@ impl WeaveNetworkKeeper {
 /// Containers for which [`remove`] leaves the network in place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeepFor {
-    /// Also those that are stopped, or have never run.
+    /// All containers, including those that are stopped or have never run.
     AnyContainer,
     /// Only running ones.
     RunningContainers,
@@ -384,7 +387,7 @@ pub enum KeepFor {
 /// prevent the removal. Does nothing if the engine does not answer.
 ///
 /// # Errors
-/// The engine's message.
+/// If the engine refuses a request.
 pub async fn remove(
     host: &EngineUrl,
     driver: &str,
@@ -418,7 +421,7 @@ pub struct RemovedDockerNetwork {
 /// such network.
 ///
 /// # Errors
-/// The engine's message.
+/// If the engine refuses a request or is unreachable.
 pub async fn remove_by_force(
     host: &EngineUrl,
     id: &DockerNetworkId,

@@ -1,6 +1,8 @@
-//! Options of the Docker networks, saved in a file. While Docker itself is starting, it starts
-//! containers before it answers API requests, so the daemon cannot always ask Docker for the
-//! options.
+//! Options of the Docker networks, saved in a file.
+//!
+//! When Docker starts, it starts containers before it answers API requests, so the daemon cannot
+//! always ask Docker for a network's options. The `DockerNetworkStore` therefore saves a
+//! `DockerNetworkRecord` for each network that uses one of weave's drivers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -22,14 +24,14 @@ use super::server::PluginRequest;
 pub const FILE_NAME: &str = "weave-networks.json";
 /// Option that gives a network a multicast route.
 pub(crate) const MULTICAST: &str = "works.weave.multicast";
-/// Option of Docker's bridges with their MTU.
+/// Option that sets the MTU of a Docker bridge.
 pub const MTU: &str = "com.docker.network.driver.mtu";
-/// Option of Docker's bridges with the devices that may send to their containers. Frames between
-/// containers cross the weave bridge.
+/// Option that lists the host interfaces which may send to a Docker bridge's containers. It must name
+/// the weave bridge, because frames between containers cross that.
 pub const TRUSTED_INTERFACES: &str = "com.docker.network.bridge.trusted_host_interfaces";
-/// Option with comma-separated addresses that are given only to containers that request them. Users
-/// of a bridge count on it to allocate from the start of the subnet, whereas weave's hosts allocate
-/// from all over it.
+/// Option with comma-separated addresses that are given only to containers that request them.
+/// Docker's allocator starts at the bottom of a subnet, so users assume that high addresses stay free.
+/// weave allocates from the whole subnet, so such addresses must be reserved explicitly.
 pub const STATIC_ADDRESSES: &str = "works.weave.static-addresses";
 /// Key under which Docker passes the options of `docker network create`.
 const GENERIC: &str = "com.docker.network.generic";
@@ -44,16 +46,16 @@ pub(super) enum DockerNetworkKind {
     Named,
     /// weave allocates them, in a named network, for a bridge of Docker.
     Bridge,
-    /// Another allocator does, in a subnet that the user or a swarm has planned.
+    /// Another allocator assigns them, in a subnet that the user or a swarm has chosen.
     #[default]
     Foreign,
     /// Docker allocates them, in a subnet that it would also choose on other hosts.
     Duplicating,
-    /// Either [`Self::Foreign`] or [`Self::Duplicating`]; Docker's API has yet to tell.
+    /// Either [`Self::Foreign`] or [`Self::Duplicating`]; a lookup in Docker's API will decide which.
     Unchecked,
 }
 
-/// Docker network with a driver of weave.
+/// Saved description of a Docker network that uses one of weave's drivers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DockerNetworkRecord {
     pub(super) kind: DockerNetworkKind,
@@ -70,7 +72,7 @@ pub(crate) struct DockerNetworkRecord {
     /// Option [`STATIC_ADDRESSES`].
     #[serde(default)]
     pub(super) static_addresses: BTreeSet<Address>,
-    /// Subnet of the named network, once this host has held it.
+    /// Subnet of the named network, set once this host has registered as a user of it.
     pub(super) held: Option<Cidr>,
     /// Time of `CreateNetwork`, if this process has answered it.
     #[serde(skip)]
@@ -78,7 +80,7 @@ pub(crate) struct DockerNetworkRecord {
 }
 
 impl DockerNetworkRecord {
-    /// Returns a network with the driver options that a function returns by their names.
+    /// Creates a record from a network's driver options. `option` looks up an option's value by name.
     pub(super) fn with_options<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Self {
         let listed = option(STATIC_ADDRESSES).unwrap_or_default().split(',');
         Self {
@@ -92,7 +94,8 @@ impl DockerNetworkRecord {
         Self::with_options(|name| request.option(GENERIC)?.get(name)?.as_str())
     }
 
-    /// Adds a subnet, if it is one of IPv4. `auxiliary` has addresses by name.
+    /// Adds an IPv4 subnet, and ignores any other. `auxiliary` is a JSON object that maps names to
+    /// addresses.
     pub(super) fn add_subnet(&mut self, subnet: &str, gateway: &str, auxiliary: &Value) {
         let Ok(subnet) = subnet.parse() else { return };
 
@@ -127,12 +130,12 @@ impl DockerNetworkRecord {
         self.kind == DockerNetworkKind::Bridge
     }
 
-    /// Returns whether no container can start on the network until Docker has described it.
+    /// Returns whether the network must be looked up in Docker's API before containers can start on it.
     pub(super) fn needs_lookup(&self) -> bool {
         self.name.is_none() && (self.is_named() || self.kind == DockerNetworkKind::Unchecked)
     }
 
-    /// Adds what only Docker's API tells.
+    /// Fills in the fields that are only available from Docker's API.
     pub(super) fn complete(&mut self, described: Self) {
         self.name = described.name;
         if self.kind == DockerNetworkKind::Unchecked {
@@ -167,8 +170,8 @@ pub struct DockerNetworkStore {
 }
 
 impl DockerNetworkStore {
-    /// Reads the file, which is written after each change. An unreadable file counts as empty:
-    /// Docker is asked then.
+    /// Loads the store from `file`, which is rewritten after each change. An unreadable file counts as
+    /// empty, since the networks can be looked up in Docker's API again.
     #[must_use]
     pub fn load(file: PathBuf) -> Self {
         Self {
@@ -184,7 +187,8 @@ impl DockerNetworkStore {
         self.networks.borrow().get(id).cloned()
     }
 
-    /// Notes a pool from which Docker asks for an address. No other request names the `ip_range`.
+    /// Remembers a small pool from which Docker requests an address. Only the pool ID in such a request
+    /// reveals the network's `ip_range`.
     pub(super) fn note_pool(&self, pool: AddressPool) {
         if let AddressPool::V4(_, range) = pool
             && range.prefix_len > 24
@@ -202,7 +206,7 @@ impl DockerNetworkStore {
         });
     }
 
-    /// Returns whether an address is from a pool that its containers may well fill.
+    /// Returns whether an address belongs to a pool so small that its containers could exhaust it.
     pub(crate) fn is_in_small_pool(&self, address: Ipv4Addr) -> bool {
         let address = Address::from(address);
         let pools = self.small_pools.borrow();
@@ -218,8 +222,8 @@ impl DockerNetworkStore {
         self.networks.borrow().clone()
     }
 
-    /// Returns the name, if known, and the short ID of each network. Docker may have another name
-    /// for it.
+    /// Describes each network by its short ID, and by its name if known. The ID is always included
+    /// because Docker may know the network under a different name.
     pub(crate) fn descriptions(&self) -> Vec<String> {
         self.all()
             .into_iter()
@@ -230,7 +234,7 @@ impl DockerNetworkStore {
             .collect()
     }
 
-    /// Returns the networks for which [`DockerNetworkRecord::has_pool`] holds.
+    /// Returns the networks for which [`DockerNetworkRecord::has_pool`] is true.
     pub(super) fn with_pool(
         &self,
         pool: AddressPool,
@@ -243,7 +247,7 @@ impl DockerNetworkStore {
             .collect()
     }
 
-    /// Returns whether a network stands for the named network `name`.
+    /// Returns whether any Docker network represents the named network `name`.
     pub(super) fn has_named(&self, name: &str) -> bool {
         self.networks
             .borrow()
@@ -375,6 +379,7 @@ mod tests {
     fn multicast_option_is_parsed() {
         assert_eq!(multicast_of_request(None), Ok(None));
         assert_eq!(read(&json!({"other": 1})), Ok(None));
+
         for (text, expected) in [
             ("", true),
             ("true", true),
@@ -385,6 +390,7 @@ mod tests {
             let options = json!({GENERIC: {MULTICAST: text, "else": "x"}});
             assert_eq!(read(&options), Ok(Some(expected)), "{text:?}");
         }
+
         let error = "unrecognized value \"maybe\" for option works.weave.multicast";
         assert_eq!(
             read(&json!({GENERIC: {MULTICAST: "maybe"}})),
@@ -403,13 +409,16 @@ mod tests {
             held: "10.40.0.0/22".parse().ok(),
             ..DockerNetworkRecord::default()
         };
+
         let [a, b, c] = ["a", "b", "c"].map(DockerNetworkId::new);
         networks.add(&a, known.clone());
         networks.add(&b, DockerNetworkRecord::default());
         networks.remove(&b);
         networks.remove(&c);
+
         let again = DockerNetworkStore::load(file.clone());
         assert_eq!((again.get(&a), again.get(&b)), (Some(known), None));
+
         std::fs::write(&file, "nonsense").unwrap();
         assert_eq!(DockerNetworkStore::load(file).get(&a), None);
     }

@@ -13,7 +13,7 @@ use crate::{EngineUrl, NoEngine};
 /// File name in the run directory.
 const FILE_NAME: &str = "weave-plugin.json";
 
-/// Plugin of the latest daemon.
+/// Plugin settings of the most recently started daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PluginRecord {
     /// Address of the Docker engine; `None` if there is none.
@@ -78,15 +78,18 @@ mod tests {
     fn record_is_read_as_written() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(PluginRecord::read(dir.path()), None);
+
         let record = PluginRecord {
             docker: EngineUrl::new("unix:///d"),
             driver: "weavemesh".to_owned(),
             bridge_ipam: "weave".to_owned(),
             sockets: vec!["/s".into()],
         };
+
         record.write(dir.path()).unwrap();
         assert_eq!(PluginRecord::read(dir.path()), Some(record));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+
         fs::write(dir.path().join(FILE_NAME), "{}").unwrap();
         assert_eq!(PluginRecord::read(dir.path()), None);
     }
@@ -104,8 +107,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s.sock");
         assert!(!is_in_use(&path));
+
         let listener = UnixListener::bind(&path).unwrap();
         assert!(is_in_use(&path));
+
         drop(listener);
         assert!(path.exists() && !is_in_use(&path));
     }

@@ -1,5 +1,6 @@
-//! Routes that decide what Docker accepts: it skips a pool that overlaps a route of the host, and
-//! fails to connect a container that has one of the new routes already.
+//! Checks for routes that would make Docker reject the plugin's answers. Docker skips a pool that
+//! overlaps a route of the host, and fails to connect a container that already has a route which the
+//! plugin asks it to add.
 
 use weave_netlink::Netns;
 use weave_types::address::Cidr;
@@ -17,8 +18,8 @@ pub(super) fn on_link() -> Vec<Cidr> {
     all.iter().map(|route| route.destination).collect()
 }
 
-/// Returns whether a container has the multicast route, as it may from an earlier daemon, or from
-/// `weave attach`.
+/// Returns whether a container already has the multicast route. An earlier daemon or `weave attach`
+/// may have added it.
 pub(super) async fn has_multicast(ns: &Netns) -> bool {
     ns.run(on_link)
         .await

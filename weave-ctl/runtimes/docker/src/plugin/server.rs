@@ -11,7 +11,6 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use futures_util::FutureExt as _;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::sync::oneshot;
@@ -27,12 +26,12 @@ const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 /// Time after which Docker is told that a removal is done, even if that is unfinished. Docker holds
 /// locks while it waits.
 const REMOVAL_TIMEOUT: Duration = Duration::from_millis(4500);
-/// Time limit of other calls, while the daemon responds. Docker itself limits only those to a
-/// managed plugin, to 30 s.
+/// Time limit for all other calls, as long as the daemon stays responsive. Docker sets no limit of
+/// its own, except for 30 s on calls to a managed plugin.
 const CALL_TIMEOUT: Duration = Duration::from_secs(100);
-/// Interval at which the daemon's loop is checked during a call.
+/// Interval at which the daemon's event loop is pinged during a call.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Number of intervals without a turn of the loop after which the daemon counts as hung.
+/// Number of intervals without an answer to a ping after which the daemon counts as hung.
 const MAX_SILENT_CHECKS: u32 = 8;
 
 /// Body of any request; each call uses some of the fields.
@@ -68,6 +67,10 @@ pub(crate) struct PluginRequest {
 }
 
 impl PluginRequest {
+    pub(super) fn decode(body: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(body)
+    }
+
     pub(super) fn option(&self, name: &str) -> Option<&Value> {
         self.options.as_ref()?.get(name)
     }
@@ -94,40 +97,69 @@ pub(super) struct RequestInterface {
     pub(super) mac_address: String,
 }
 
-/// Returns the router for the calls of one driver. `plugin` is called for each.
+/// Returns the router for the calls to one driver. Each call invokes `plugin` to get the plugin that
+/// handles it.
 pub fn router<B: PluginBackend>(
     plugin: impl Fn() -> Arc<Plugin<B>> + Clone + Send + Sync + 'static,
     driver: NetworkDriver,
 ) -> Router {
     Router::new().fallback(async move |method: Method, uri: Uri, body: Bytes| {
-        let path = if method == Method::POST { uri.path() } else { "" };
-        let name = &driver.name;
-        tracing::debug!(driver = %name, path, body = %String::from_utf8_lossy(&body), "request from Docker");
-        let plugin = plugin();
-        let response = match call_in_time(&plugin, &driver, path, body).await {
-            Ok(Some(answer)) => respond(StatusCode::OK, &answer),
-            Ok(None) => (StatusCode::NOT_FOUND, "404 page not found\n").into_response(),
-            Err(error @ PluginRefusal::Json(_)) => (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response(),
-            Err(refusal) => {
-                if matches!(
-                    refusal,
-                    PluginRefusal::NotRunning
-                        | PluginRefusal::TimedOut
-                        | PluginRefusal::Undescribed
-                        | PluginRefusal::StartLater(_)
-                        | PluginRefusal::CutOff(_)
-                ) {
-                    plugin.backlog.add_refusal();
-                }
-                let why = crate::printable(&refusal);
-                tracing::warn!(error = why.trim_end(), path, "refused a request from Docker");
-                respond(StatusCode::INTERNAL_SERVER_ERROR, &json!({"Err": why}))
-            }
+        let path = if method == Method::POST {
+            uri.path()
+        } else {
+            ""
         };
-        // Each call needs a connection of its own, which the standby process can accept if the
-        // daemon hangs.
+        tracing::debug!(
+            driver = %driver.name,
+            path,
+            body = %String::from_utf8_lossy(&body),
+            "request from Docker"
+        );
+
+        let plugin = plugin();
+        let result = call_in_time(&plugin, &driver, path, body).await;
+        let response = into_http_response(&plugin, path, result);
+
+        // Close the connection after each call. If the daemon hangs later, Docker's next call then
+        // opens a new connection, which the standby process can accept.
         ([(header::CONNECTION, "close")], response)
     })
+}
+
+/// Encodes the result of a call. Also logs refusals, and records temporary ones in the backlog so that
+/// the affected container is started again.
+fn into_http_response<B: PluginBackend>(
+    plugin: &Plugin<B>,
+    path: &str,
+    result: Result<Option<Value>, PluginRefusal>,
+) -> Response {
+    match result {
+        Ok(Some(answer)) => respond(StatusCode::OK, &answer),
+        Ok(None) => (StatusCode::NOT_FOUND, "404 page not found\n").into_response(),
+        Err(error @ PluginRefusal::Json(_)) => {
+            (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response()
+        }
+        Err(refusal) => {
+            if matches!(
+                refusal,
+                PluginRefusal::NotRunning
+                    | PluginRefusal::TimedOut
+                    | PluginRefusal::Undescribed
+                    | PluginRefusal::StartLater(_)
+                    | PluginRefusal::CutOff(_)
+            ) {
+                plugin.backlog.add_refusal();
+            }
+
+            let why = crate::printable(&refusal);
+            tracing::warn!(
+                error = why.trim_end(),
+                path,
+                "refused a request from Docker"
+            );
+            respond(StatusCode::INTERNAL_SERVER_ERROR, &json!({"Err": why}))
+        }
+    }
 }
 
 fn respond(status: StatusCode, answer: &Value) -> Response {
@@ -139,8 +171,8 @@ fn respond(status: StatusCode, answer: &Value) -> Response {
         .into_response()
 }
 
-/// Completes once the daemon's loop has stopped. Intervals are counted, so that time in which the
-/// whole process stood still counts only once.
+/// Completes once the daemon's event loop stops answering pings. It counts short intervals instead
+/// of using one deadline, so that a pause of the whole process isn't mistaken for a hung loop.
 async fn hung(backend: &impl PluginBackend) {
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -159,8 +191,9 @@ async fn hung(backend: &impl PluginBackend) {
     }
 }
 
-/// Executes a call, and waits for it while the daemon responds. A late removal is confirmed and
-/// goes on; a late creation is refused and undone.
+/// Executes a call, but stops waiting at the time limit or when the daemon hangs. A late removal is
+/// then reported as done and continues in the background. A late creation is refused, and an endpoint
+/// that it still creates is deleted again.
 async fn call_in_time<B: PluginBackend>(
     plugin: &Arc<Plugin<B>>,
     driver: &NetworkDriver,
@@ -169,8 +202,8 @@ async fn call_in_time<B: PluginBackend>(
 ) -> Result<Option<Value>, PluginRefusal> {
     let name = path.rsplit('.').next().unwrap_or_default();
     if name == "RequestAddress" {
-        // An address that is asked for again must be released first. The wait for a free one has
-        // its own timeout.
+        // Apply pending releases first, because Docker may be requesting an address that it returned
+        // while the daemon was down. No timeout is needed here, as allocation has its own.
         plugin.catch_up().await;
         return call(plugin, driver, path, &body).await;
     }
@@ -187,7 +220,7 @@ async fn call_in_time<B: PluginBackend>(
         let is_late = answer.send(result).is_err();
         if is_late
             && creates_endpoint
-            && let Ok(request) = serde_json::from_slice::<PluginRequest>(&body)
+            && let Ok(request) = PluginRequest::decode(&body)
         {
             plugin.delete_endpoint(&request.endpoint_id).await;
         }
@@ -223,105 +256,133 @@ async fn call<B: PluginBackend>(
     path: &str,
     body: &[u8],
 ) -> Result<Option<Value>, PluginRefusal> {
-    let request = || serde_json::from_slice::<PluginRequest>(body);
-    let backend = &plugin.backend;
-    let done = |()| json!({});
-
     Ok(Some(match path.split_once('.').unwrap_or_default() {
         ("/Plugin", "Activate") if driver.ipam.is_some() => {
             json!({"Implements": ["NetworkDriver", "IpamDriver"]})
         }
         ("/Plugin", "Activate") => json!({"Implements": ["NetworkDriver"]}),
-        ("/NetworkDriver", call) => match call {
-            "GetCapabilities" => {
-                json!({"Err": "", "Scope": driver.scope.as_str(), "ConnectivityScope": ""})
-            }
-            "CreateNetwork" | "CreateEndpoint" | "Join" if B::STANDBY => {
-                return Err(PluginRefusal::NotRunning);
-            }
-            "CreateNetwork" => plugin.create_network(&request()?).map(done)?,
-            "DeleteNetwork" => {
-                plugin
-                    .delete_network(&request()?.network_id)
-                    .map(done)
-                    .await
-            }
-            "AllocateNetwork" => json!({"Err": "", "Options": request()?.options}),
-            "FreeNetwork" => Value::Null,
-            "CreateEndpoint" => plugin.create_endpoint(&request()?).await?,
-            "DeleteEndpoint" => {
-                plugin
-                    .delete_endpoint(&request()?.endpoint_id)
-                    .map(done)
-                    .await
-            }
-            "EndpointOperInfo" => {
-                if let Ok(request) = request() {
-                    plugin.finish_endpoint(&request.endpoint_id).await;
-                }
-                json!({"Err": "", "Value": {}})
-            }
-            "Join" => plugin.join(&request()?).await?,
-            "Leave" => plugin.leave(&request()?.endpoint_id).map(done).await,
-            _ => return Ok(None),
-        },
+        ("/NetworkDriver", call) => return call_network_driver(plugin, driver, call, body).await,
         ("/IpamDriver", "GetDefaultAddressSpaces") if driver.ipam.is_some() => {
             json!({"Error": "", "LocalDefaultAddressSpace": "weavelocal", "GlobalDefaultAddressSpace": "weaveglobal"})
         }
         ("/IpamDriver", call) if driver.ipam == Some(IpamDriver::Bridge) => {
             return plugin.call_bridge_ipam(call, body).await;
         }
-        ("/IpamDriver", call) if driver.ipam == Some(IpamDriver::Mesh) => match call {
-            // Allocated addresses survive a restart of Docker, so it need not repeat its requests.
-            "GetCapabilities" => {
-                json!({"RequiresMACAddress": false, "RequiresRequestReplay": false})
-            }
-            "RequestPool" => {
-                let pool = plugin.request_pool(&request()?)?;
-                let id = pool.to_string();
-                let subnet = pool.subnet().to_string();
-                // With the subnet's own address as the gateway, Docker allocates none for that.
-                json!({"Error": "", "PoolID": id, "Pool": subnet, "Data": {"com.docker.network.gateway": subnet}})
-            }
-            "ReleasePool" => {
-                plugin.release_pool(&request()?.pool_id);
-                json!({})
-            }
-            "RequestAddress" => {
-                let PluginRequest {
-                    pool_id, address, ..
-                } = request()?;
-                let pool = AddressPool::from_id(
-                    &pool_id,
-                    backend
-                        .default_subnet()
-                        .ok_or(PluginRefusal::NoAllocation)?,
-                )?;
-                let taken = plugin.request_address(pool, &address).await?;
-                json!({"Error": "", "Address": taken.to_string(), "Data": null})
-            }
-            // Docker returns, without a pool, the IPv6 address that `CreateEndpoint` has offered.
-            // That was never allocated.
-            "ReleaseAddress" if request()?.pool_id.is_empty() => json!({}),
-            "ReleaseAddress" => {
-                let PluginRequest {
-                    pool_id, address, ..
-                } = request()?;
-                let pool = AddressPool::from_id(
-                    &pool_id,
-                    backend
-                        .default_subnet()
-                        .ok_or(PluginRefusal::NoAllocation)?,
-                )?;
-                if let Some(ip) = parse_address(&address)? {
-                    plugin.release_address(pool, ip).await?;
-                }
-                json!({})
-            }
-            _ => return Ok(None),
-        },
+        ("/IpamDriver", call) if driver.ipam == Some(IpamDriver::Mesh) => {
+            return call_mesh_ipam(plugin, call, body).await;
+        }
         _ => return Ok(None),
     }))
+}
+
+/// Executes a call to the network driver, and returns its answer; `None` if there is no such call.
+async fn call_network_driver<B: PluginBackend>(
+    plugin: &Plugin<B>,
+    driver: &NetworkDriver,
+    call: &str,
+    body: &[u8],
+) -> Result<Option<Value>, PluginRefusal> {
+    Ok(Some(match call {
+        "GetCapabilities" => {
+            json!({"Err": "", "Scope": driver.scope.as_str(), "ConnectivityScope": ""})
+        }
+        "CreateNetwork" | "CreateEndpoint" | "Join" if B::STANDBY => {
+            return Err(PluginRefusal::NotRunning);
+        }
+        "CreateNetwork" => {
+            plugin.create_network(&PluginRequest::decode(body)?)?;
+            json!({})
+        }
+        "DeleteNetwork" => {
+            let request = PluginRequest::decode(body)?;
+            plugin.delete_network(&request.network_id).await;
+            json!({})
+        }
+        "AllocateNetwork" => json!({"Err": "", "Options": PluginRequest::decode(body)?.options}),
+        "FreeNetwork" => Value::Null,
+        "CreateEndpoint" => {
+            plugin
+                .create_endpoint(&PluginRequest::decode(body)?)
+                .await?
+        }
+        "DeleteEndpoint" => {
+            let request = PluginRequest::decode(body)?;
+            plugin.delete_endpoint(&request.endpoint_id).await;
+            json!({})
+        }
+        "EndpointOperInfo" => {
+            if let Ok(request) = PluginRequest::decode(body) {
+                plugin.finish_endpoint(&request.endpoint_id).await;
+            }
+            json!({"Err": "", "Value": {}})
+        }
+        "Join" => plugin.join(&PluginRequest::decode(body)?).await?,
+        "Leave" => {
+            let request = PluginRequest::decode(body)?;
+            plugin.leave(&request.endpoint_id).await;
+            json!({})
+        }
+        _ => return Ok(None),
+    }))
+}
+
+/// Executes a call to Weave Net's IPAM driver, and returns its answer; `None` if there is no such
+/// call.
+async fn call_mesh_ipam<B: PluginBackend>(
+    plugin: &Plugin<B>,
+    call: &str,
+    body: &[u8],
+) -> Result<Option<Value>, PluginRefusal> {
+    Ok(Some(match call {
+        // Allocated addresses survive a restart of Docker, so it need not repeat its requests.
+        "GetCapabilities" => {
+            json!({"RequiresMACAddress": false, "RequiresRequestReplay": false})
+        }
+        "RequestPool" => {
+            let pool = plugin.request_pool(&PluginRequest::decode(body)?)?;
+            let id = pool.to_string();
+            let subnet = pool.subnet().to_string();
+
+            // Report the subnet's own address as the gateway, so that Docker doesn't allocate one.
+            json!({"Error": "", "PoolID": id, "Pool": subnet, "Data": {"com.docker.network.gateway": subnet}})
+        }
+        "ReleasePool" => {
+            plugin.release_pool(&PluginRequest::decode(body)?.pool_id);
+            json!({})
+        }
+        "RequestAddress" => {
+            let request = PluginRequest::decode(body)?;
+            let pool = pool_of(plugin, &request)?;
+            let taken = plugin.request_address(pool, &request.address).await?;
+            json!({"Error": "", "Address": taken.to_string(), "Data": null})
+        }
+        "ReleaseAddress" => {
+            let request = PluginRequest::decode(body)?;
+
+            // Without a pool ID, Docker is returning the IPv6 address that `CreateEndpoint` gave it.
+            // That address was never allocated, so there is nothing to release.
+            if !request.pool_id.is_empty() {
+                let pool = pool_of(plugin, &request)?;
+                if let Some(ip) = parse_address(&request.address)? {
+                    plugin.release_address(pool, ip).await?;
+                }
+            }
+            json!({})
+        }
+        _ => return Ok(None),
+    }))
+}
+
+/// Returns the pool that a request names by its ID.
+fn pool_of<B: PluginBackend>(
+    plugin: &Plugin<B>,
+    request: &PluginRequest,
+) -> Result<AddressPool, PluginRefusal> {
+    let default = plugin
+        .backend
+        .default_subnet()
+        .ok_or(PluginRefusal::NoAllocation)?;
+    AddressPool::from_id(&request.pool_id, default)
 }
 
 #[cfg(test)]

@@ -12,10 +12,11 @@ use super::options::{DockerNetworkStore, FILE_NAME};
 use crate::image::{BoundedImageConfig, ImageResponse};
 use crate::{DockerError, EngineUrl, client, lookup};
 
-/// Returns the ID, name and labels of each such container of the engine at `host`.
+/// Returns the ID, name and labels of each stopped container on the plugin's networks. `host` is the
+/// address of the Docker engine.
 ///
 /// # Errors
-/// The engine's message, or the reason why there is no answer.
+/// If the engine refuses a request or is unreachable.
 pub async fn list(
     host: &EngineUrl,
     data_dir: &Path,
@@ -34,7 +35,8 @@ pub async fn list(
     })
     .await?;
 
-    // The image tells which labels may choose a container's namespace.
+    // Fetch the images too, because they determine which of a container's labels may choose its
+    // policy namespace.
     let image_ids: BTreeSet<_> = stopped.iter().map(|found| found.image_id.clone()).collect();
     let mut images = BTreeMap::new();
     for id in image_ids {
@@ -55,7 +57,7 @@ pub async fn list(
             ..EndpointContainer::default()
         };
 
-        // With invalid labels, it is listed by its name alone.
+        // If the labels are invalid, list the container without them.
         let _ = found.label(&mut container);
         containers.push(container);
     }

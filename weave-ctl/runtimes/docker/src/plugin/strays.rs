@@ -1,8 +1,9 @@
-//! Cuts off running containers whose subnets or addresses have passed to others, as after `weave
-//! reset`.
+//! Disconnects running containers whose subnet or address now belongs to another network or host, as
+//! can happen after `weave reset`.
 //!
-//! Membership follows from addresses, and Docker cannot change those of a running container. So an
-//! interface that the plugin would refuse to create now is deleted.
+//! A container's addresses decide which network it is on, and Docker cannot change the addresses of
+//! a running container. So this module deletes any interface that the plugin would refuse to create
+//! now.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,11 +27,12 @@ use super::leaks::UnusedAddresses;
 use super::options::{DockerNetworkKind, DockerNetworkRecord};
 use crate::client;
 
-/// Shortest and longest pause between checks. A host that has just joined learns of conflicts bit
-/// by bit.
+/// Shortest and longest pause between checks. Checks are frequent at first, because a host that has
+/// just joined learns of conflicts gradually.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
-/// Time limit for a claim, during which Docker cannot remove the endpoint.
+/// Time limit for claiming an address. It is short because Docker cannot remove the endpoint in the
+/// meantime.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Endpoint of a running container.
@@ -96,7 +98,8 @@ impl Plugin<Endpoints> {
         }
     }
 
-    /// `cut_off` has the IDs of the endpoints that `doctor` reports.
+    /// Checks all running containers once, and disconnects those with a conflict. `cut_off` tracks the IDs
+    /// of the disconnected endpoints, which `doctor` reports.
     async fn check_members(
         &self,
         cut_off: &mut BTreeSet<EndpointId>,
@@ -155,7 +158,8 @@ impl Plugin<Endpoints> {
         self.release_leaked(&containers, unused).await
     }
 
-    /// Gives the endpoints on Docker's bridges the IDs that their ports have.
+    /// Re-keys the endpoints on Docker's bridges by the ID that weave derives from their address, instead
+    /// of Docker's endpoint ID.
     fn rename_bridged(&self, members: &mut BTreeMap<EndpointId, RunningEndpoint>) {
         for (id, member) in std::mem::take(members) {
             let is_bridged = self
@@ -171,8 +175,8 @@ impl Plugin<Endpoints> {
         }
     }
 
-    /// Returns why an endpoint must be cut off. That cannot be undone, so a failure that may pass
-    /// is no reason. `owned` has the addresses that are allocated on this host.
+    /// Returns the reason why an endpoint must be disconnected, if any. Disconnecting cannot be undone, so
+    /// errors that may be temporary don't count. `owned` is the set of addresses allocated on this host.
     async fn fault(
         &self,
         id: &EndpointId,
@@ -203,8 +207,9 @@ impl Plugin<Endpoints> {
             return None;
         }
 
-        // Docker releases an address after its endpoint, so the lock keeps the claim from outliving
-        // both.
+        // The allocator has no record of the address, so claim it again. Docker deletes an endpoint
+        // before it releases the address, so holding the endpoint's lock ensures that the release comes
+        // after the claim.
         let slot = self.backend.lock(&plugin_pair::port(id.as_str())).await;
         if slot.record().is_some() {
             let claimed = timeout(CLAIM_TIMEOUT, self.backend.claim(address)).await;
@@ -213,7 +218,8 @@ impl Plugin<Endpoints> {
             }
         }
 
-        // A claim also fails while the host that owns the range is unreachable.
+        // A failed claim doesn't prove a conflict: it also fails while the host that owns the range is
+        // unreachable. Check that another host really uses the address.
         let is_used = self
             .backend
             .control()
@@ -226,8 +232,8 @@ impl Plugin<Endpoints> {
     }
 }
 
-/// Returns whether all containers of a Docker network have been on a named network. Those of Weave
-/// Net may not have.
+/// Returns whether all containers of a Docker network are known to have been on a named network. That
+/// may not be true for a network that Weave Net created.
 fn was_isolated(known: &DockerNetworkRecord) -> bool {
     known.held.is_some() && known.subnets.len() == 1
 }

@@ -1,9 +1,9 @@
-//! Finds the container for which Docker asks the IPAM driver for an address, so that it gets that
-//! of its predecessor.
+//! Works out which container Docker is requesting an address for, so that a recreated container gets
+//! the address of the one it replaces.
 //!
-//! The request does not name the container. If several start at once, it stays unknown, and their
-//! first update gives them their predecessors' addresses as well (see
-//! [`weave_container_net::former_addresses`]).
+//! The IPAM request does not name the container. If several containers start at once, the requester
+//! cannot be identified. Each then gets its predecessor's address as an additional one at its first
+//! update (see [`weave_container_net::former_addresses`]).
 
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ use weave_types::address::{Address, Cidr};
 
 use crate::{EngineUrl, internals};
 
-/// Time limit for the search. An engine that is starting answers no requests, but asks for
-/// addresses.
+/// Time limit for the search. It is needed because a starting engine requests addresses before it
+/// answers API requests.
 const LIMIT: Duration = Duration::from_millis(700);
 
-/// Returns the address in `range` that waits for the container which the engine at `docker` is
+/// Returns the address in `range` that is reserved for the container which the engine at `docker` is
 /// starting.
 pub(super) async fn address(
     endpoints: &Endpoints,

@@ -48,8 +48,8 @@ pub(super) fn error_response(failure: &ProxyFailure) -> Response<AnyBody> {
     answer
 }
 
-/// Returns a request body for its way to Docker. `sent` is notified when Docker has the whole
-/// request.
+/// Wraps a request body that is forwarded to Docker, so that `sent` is notified once the whole
+/// request has been written.
 pub(super) fn request_body(upstream: SharedStream, body: AnyBody, sent: Arc<Notify>) -> AnyBody {
     let sending = SendGuard { upstream, sent };
     let passed = RelayedBody {

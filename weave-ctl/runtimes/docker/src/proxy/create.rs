@@ -1,4 +1,9 @@
-//! Rewrites requests that create a container to be attached (control.md 4.3, "create"). No I/O.
+//! Rewrites container creation requests so that weave can attach the container (control.md 4.3,
+//! "create").
+//!
+//! `rewrite` puts the wait helper in front of the entrypoint, mounts the helper's directory, and sets
+//! the host name and DNS server. The other functions decide whether a request is rewritten, and
+//! handle sandboxes (containers with the label `weave.egress`). This module does no I/O.
 
 use serde::Deserialize;
 use weave_policy::sandbox;
@@ -46,15 +51,15 @@ const CONTAINER_FIELDS: [&str; 26] = [
 pub(crate) struct ImageDefaults {
     /// Entrypoint of the image's containers.
     pub(crate) entrypoint: Option<Vec<String>>,
-    /// Arguments of the entrypoint, or the command without one.
+    /// Arguments of the entrypoint, or the whole command if there is no entrypoint.
     pub(crate) cmd: Option<Vec<String>>,
     /// Environment variables, as `NAME=VALUE`.
     pub(crate) env: Option<Vec<String>>,
 }
 
-/// Returns whether the request is for a sandbox on Docker's default bridge. That interface is open
-/// until the container is attached, and an image has many ways to run before the wait helper: a
-/// health check, a volume, a symbolic link.
+/// Returns whether the request is for a sandbox (a container with the label `weave.egress`) on
+/// Docker's default bridge. Its interface there would be unfiltered until weave attaches it, and an
+/// image can run code before the wait helper through a health check, a volume or a symbolic link.
 pub(crate) fn is_sandbox_on_bridge(request: &RawJsonObject) -> Result<bool, ProxyFailure> {
     let mode = network_mode(request)?;
     Ok(is_attachable(&mode)
@@ -62,9 +67,9 @@ pub(crate) fn is_sandbox_on_bridge(request: &RawJsonObject) -> Result<bool, Prox
         && request.labels("Labels")?.contains_key(sandbox::LABEL))
 }
 
-/// Returns the network of a sandbox that is neither on Docker's default bridge nor without a
-/// network. The caller must refuse it unless that is one of weave's, because Docker would start it
-/// without waiting for its rules.
+/// Returns the network of a sandbox that asks for anything other than Docker's default bridge or
+/// `none`. The caller must refuse the request unless that network is one of weave's, because Docker
+/// would start the container without waiting for its egress rules.
 pub(crate) fn other_network_of_sandbox(
     request: &RawJsonObject,
 ) -> Result<Option<String>, ProxyFailure> {
@@ -74,8 +79,8 @@ pub(crate) fn other_network_of_sandbox(
     Ok((is_sandbox && !is_attachable(&mode)).then_some(mode))
 }
 
-/// Moves a container from Docker's default bridge to the network `weave`, where its rules precede
-/// its first process.
+/// Moves a container from Docker's default bridge to the network `weave`, where its rules are in
+/// force before its first process starts.
 pub(crate) fn move_to_weave(mut request: RawJsonObject) -> Result<RawJsonObject, ProxyFailure> {
     let env = request.texts("Env")?;
     let addresses = env.iter().find_map(|entry| entry.strip_prefix(VARIABLE));
@@ -100,7 +105,8 @@ pub(crate) fn move_to_weave(mut request: RawJsonObject) -> Result<RawJsonObject,
     Ok(request)
 }
 
-/// Returns why the request is forwarded unchanged, as far as the request alone decides that.
+/// Returns the reason for forwarding the request unchanged, if that is clear without inspecting the
+/// image.
 pub(crate) fn skip_reason(
     request: &RawJsonObject,
     default_ipalloc: bool,
@@ -116,9 +122,9 @@ pub(crate) fn skip_reason(
     Ok(refused.filter(|why| *why != NotAttached::NotRequested))
 }
 
-/// Returns the Docker network of a container that is not attached although its user probably
-/// expects that: one with `WEAVE_CIDR`, or one of Compose, which gives each project a network.
-/// Attaching it would publish a private service.
+/// Returns the Docker network of a container that the proxy won't attach, although its user probably
+/// expects it to. That applies to containers with `WEAVE_CIDR`, and to Compose containers, which get
+/// a network per project. Attaching them would expose a service that is meant to be private.
 pub(crate) fn passed_over(request: &RawJsonObject, default_ipalloc: bool) -> Option<String> {
     let mode = network_mode(request).ok()?;
     let env = request.texts("Env").ok()?;
@@ -185,7 +191,7 @@ fn prepend_wait_helper(
             cmd = image.cmd.clone().unwrap_or_default();
             request.set("Cmd", &cmd)?;
         }
-        // An empty list removes the image's entrypoint.
+        // Inherit the image's entrypoint only if the field is absent. An empty list clears it.
         if request.raw("Entrypoint").is_none() {
             entrypoint = image.entrypoint.clone().unwrap_or_default();
         }
@@ -241,6 +247,7 @@ mod tests {
         {
             return None;
         }
+
         let request = rewrite(request, name, image, settings).unwrap();
         request.map(|request| serde_json::to_string(&request).unwrap())
     }
@@ -272,6 +279,7 @@ mod tests {
             let got = forwarded(name, sent, &image(), &settings());
             assert_eq!(got.as_deref(), Some(expected), "{sent}");
         }
+
         for sent in [
             r#"{"Env":["WEAVE_CIDR=none"],"Cmd":["x"]}"#,
             r#"{"Cmd":["x"],"HostConfig":{"NetworkMode":"host"}}"#,
@@ -283,11 +291,14 @@ mod tests {
 
     #[test]
     fn entrypoint_and_command_follow_docker_rules() {
-        let only = |entrypoint: Option<&str>, cmd: Option<&str>| ImageDefaults {
-            entrypoint: entrypoint.map(|e| vec![e.to_owned()]),
-            cmd: cmd.map(|c| vec![c.to_owned()]),
-            env: None,
-        };
+        fn only(entrypoint: Option<&str>, cmd: Option<&str>) -> ImageDefaults {
+            ImageDefaults {
+                entrypoint: entrypoint.map(|word| vec![word.to_owned()]),
+                cmd: cmd.map(|word| vec![word.to_owned()]),
+                env: None,
+            }
+        }
+
         for (sent, image, expected) in [
             (
                 r"{}",
@@ -339,7 +350,15 @@ mod tests {
             let expected = expected.map(|(e, c): (&str, &str)| (e.to_owned(), c.to_owned()));
             assert_eq!(result, expected, "{sent} {image:?}");
         }
+
         assert_eq!(ProxyFailure::NoCommand.to_string(), "No command specified");
+    }
+
+    fn with_env(env: &str) -> ImageDefaults {
+        ImageDefaults {
+            env: Some(vec![env.to_owned()]),
+            ..image()
+        }
     }
 
     #[test]
@@ -348,16 +367,15 @@ mod tests {
             default_ipalloc: false,
             ..settings()
         };
-        let with_env = |env: &str| ImageDefaults {
-            env: Some(vec![env.to_owned()]),
-            ..image()
-        };
+
         assert_eq!(
             forwarded("", r#"{"Cmd":["x"]}"#, &image(), &on_request_only),
             None
         );
+
         let sent = r#"{"Cmd":["x"],"Env":["WEAVE_CIDR="]}"#;
         assert!(forwarded("", sent, &image(), &on_request_only).is_some());
+
         // Docker merges both environments; the request's variables come first.
         assert!(
             forwarded(
@@ -377,10 +395,11 @@ mod tests {
 
     #[test]
     fn a_sandbox_never_starts_on_the_default_bridge() {
-        let request = |fields: &str| {
+        fn request(fields: &str) -> RawJsonObject {
             let text = format!(r#"{{"Labels":{{"weave.egress":""}},{fields}}}"#);
             RawJsonObject::parse(text.as_bytes()).unwrap().unwrap()
-        };
+        }
+
         for (mode, is_moved) in [
             ("", true),
             ("default", true),
@@ -391,6 +410,7 @@ mod tests {
             let sent = request(&format!(r#""HostConfig":{{"NetworkMode":"{mode}"}}"#));
             assert_eq!(is_sandbox_on_bridge(&sent).unwrap(), is_moved, "{mode}");
         }
+
         let sent = request(
             r#""HostConfig":{},"NetworkingConfig":{"EndpointsConfig":{"default":{"A":1}}}"#,
         );
@@ -400,6 +420,7 @@ mod tests {
             moved["NetworkingConfig"]["EndpointsConfig"].to_string(),
             r#"{"weave":{"A":1}}"#
         );
+
         for addresses in ["none", "10.2.0.1/24"] {
             let refused = move_to_weave(request(&format!(r#""Env":["WEAVE_CIDR={addresses}"]"#)));
             assert!(
@@ -416,6 +437,7 @@ mod tests {
             multicast: false,
             ..settings()
         };
+
         for (name, sent, expected) in [
             (
                 "foo",
@@ -432,6 +454,7 @@ mod tests {
             let got = forwarded(name, sent, &image(), &plain);
             assert_eq!(got.as_deref(), Some(expected));
         }
+
         assert_eq!(
             forwarded(
                 "",

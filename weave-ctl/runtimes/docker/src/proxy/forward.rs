@@ -21,8 +21,8 @@ use super::{Proxy, ProxyFailure};
 #[derive(Clone)]
 pub(super) struct ProxyClient {
     pub(super) stream: SharedStream,
-    /// Channel to the task that serves this connection, which takes it over from hyper when it
-    /// becomes a raw stream.
+    /// Sends a hijacked Docker connection to the task that serves this client. That task then takes
+    /// the client's connection over from hyper, and joins the two as a raw stream.
     pub(super) hijacks: mpsc::Sender<HijackedConnection>,
 }
 
@@ -47,7 +47,7 @@ impl Proxy {
         request: Request<Incoming>,
     ) -> Result<Response<AnyBody>, ProxyFailure> {
         // If the connection may become a raw stream (attach, exec), the bytes after the request
-        // belong to that stream. The proxy must then not read ahead to detect the client's end.
+        // belong to that stream. The proxy must then not read ahead to detect that the client has disconnected.
         let is_streaming = may_become_stream(&request);
         let (ready, after) = self.intercept(request).await?;
 
@@ -55,16 +55,12 @@ impl Proxy {
         let sent = Arc::new(Notify::new());
         let request = ready.map(|body| request_body(upstream.stream.clone(), body, sent.clone()));
 
-        let client_stream = client.stream.clone();
-        let docker_stream = upstream.stream.clone();
-        let mut forward_eof: BoxFuture<'static, ()> = Box::pin(async move {
-            if is_streaming {
-                pending::<()>().await;
-            }
-            sent.notified().await;
-            client_stream.wait_for_end().await;
-            docker_stream.close_write().await;
-        });
+        let mut forward_eof: BoxFuture<'static, ()> = Box::pin(forward_disconnect(
+            client.stream.clone(),
+            upstream.stream.clone(),
+            sent,
+            is_streaming,
+        ));
 
         let mut ended = false;
         let response = {
@@ -121,6 +117,23 @@ impl Proxy {
     }
 }
 
+/// Waits until the request has been `sent` and the client has disconnected, and then half-closes the
+/// connection to Docker so that it cancels the operation. Never completes if `is_streaming`.
+async fn forward_disconnect(
+    client: SharedStream,
+    docker: SharedStream,
+    sent: Arc<Notify>,
+    is_streaming: bool,
+) {
+    if is_streaming {
+        pending::<()>().await;
+    }
+
+    sent.notified().await;
+    client.wait_for_end().await;
+    docker.close_write().await;
+}
+
 /// True for requests with an upgrade, and for old clients that attach without one.
 fn may_become_stream(request: &Request<Incoming>) -> bool {
     let path = request.uri().path();
@@ -142,7 +155,8 @@ fn adapt_for_docker(mut request: Request<AnyBody>) -> Request<AnyBody> {
     request
 }
 
-/// Old clients send the path of the socket as host, which Docker's server refuses.
+/// Blanks a `Host` header that contains a socket path. Old clients send that, and Docker's server
+/// refuses it.
 fn fix_host(headers: &mut HeaderMap) {
     let host = headers.get(HOST);
     if host.is_some_and(|host| host.as_bytes().starts_with(b"/")) {

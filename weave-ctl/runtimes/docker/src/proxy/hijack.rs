@@ -1,5 +1,5 @@
-//! Hijacked connections: after the HTTP heads they carry streams in both directions, as for attach
-//! and exec.
+//! Hijacked connections, which carry a raw stream in both directions after the HTTP headers. Docker
+//! uses them for attach and exec.
 
 use std::io;
 use std::pin::Pin;
@@ -40,8 +40,8 @@ impl HijackedConnection {
             let upgraded = upgraded.map_err(|e| ProxyFailure::Request(e.to_string()))?;
             Box::new(TokioIo::new(upgraded))
         } else {
-            // Without an upgrade, hyper reads the body until the connection ends, but does not
-            // write any more.
+            // Without an upgrade, hyper treats the rest of the connection as the response body and stops
+            // writing. So read through hyper's body, but write to the stream directly.
             let body = response.into_body();
             let rest = Bytes::new();
             Box::new(tokio::io::join(BodyReader { body, rest }, stream))
@@ -74,7 +74,8 @@ impl HijackedConnection {
     }
 }
 
-/// Encodes the head of a response. Header names get the letter case that Go, and so Docker, writes.
+/// Encodes the status line and headers of a response. Header names are capitalized as Go's HTTP
+/// server, and therefore Docker, writes them.
 fn head(response: &Response<Incoming>) -> Vec<u8> {
     let status = response.status();
     let is_old = response.version() == Version::HTTP_10;
@@ -107,7 +108,7 @@ fn head(response: &Response<Incoming>) -> Vec<u8> {
     head
 }
 
-/// Reading side of a stream without an upgrade, which hyper takes for the response body.
+/// Reading side of a stream without an upgrade, which hyper treats as the response body.
 struct BodyReader {
     body: Incoming,
     rest: Bytes,

@@ -75,10 +75,11 @@ pub(super) fn set_hostname(
     Ok(search_domain("", &derived, dns))
 }
 
-/// Returns the search domain for a container: the domain of its host name. The GNU C library
-/// derives the search domain itself, but other libraries need the setting. If the host name has no
-/// domain, returns "." (no search domain) for a container with a `name`, since WeaveDNS also
-/// answers for names without a domain, and the local domain for any other.
+/// Returns the search domain for a container, which is the domain of its host name. glibc derives
+/// that itself, but other C libraries need the explicit setting.
+///
+/// If the host name has no domain, a container with a `name` gets "." (no search domain), since
+/// WeaveDNS also answers unqualified names. An unnamed container gets the local domain.
 pub(super) fn search_domain(hostname: &str, name: &str, dns: &DnsSettings) -> String {
     let hostname = hostname.trim_end_matches('.');
     match hostname.split_once('.') {
@@ -129,6 +130,7 @@ mod tests {
             ("l".to_owned(), "from-label".to_owned()),
             ("empty".to_owned(), String::new()),
         ]);
+
         for (label, pattern, replacement, name, expected) in [
             ("", "(.*)", "$1", "foo", "foo"),
             ("", "(.*)", "$1", "", ""),
@@ -163,6 +165,7 @@ mod tests {
             domain: "weave.local.".to_owned(),
         };
         let rules = rules("", "(.*)", "$1");
+
         for (length, fits) in [(52, true), (53, false)] {
             let mut container = RawJsonObject::default();
             let search = set_hostname(&mut container, &"n".repeat(length), &rules, &dns).unwrap();
@@ -180,6 +183,7 @@ mod tests {
             address: None,
             domain: "weave.local.".to_owned(),
         };
+
         for (name, hostname, domain, expected) in [
             ("c1", "", "", "."),
             ("", "", "", "weave.local."),
@@ -193,6 +197,7 @@ mod tests {
             let mut container = RawJsonObject::default();
             container.set("Hostname", &hostname).unwrap();
             container.set("Domainname", &domain).unwrap();
+
             let search =
                 set_hostname(&mut container, name, &rules("", "(.*)", "$1"), &dns).unwrap();
             assert_eq!(search, expected, "--name {name} -h {hostname} {domain}");

@@ -40,7 +40,7 @@ impl InspectTarget {
         })
     }
 
-    /// Returns the ID of the container, and the process ID of its main process or 0.
+    /// Returns the container's ID and the PID of its main process, which is 0 if it isn't running.
     pub(crate) fn process(
         self,
         response: &RawJsonObject,
@@ -60,7 +60,7 @@ impl InspectTarget {
         };
 
         let state: ProcessIdState = serde_json::from_str(state.get())?;
-        // The process ID may belong to an earlier run of the container.
+        // Note that the PID that Docker reports may belong to an earlier run of the container.
         let pid = u32::try_from(state.pid).unwrap_or_default();
         Ok(Some((ContainerId::new(container.text("Id")?), pid)))
     }
@@ -113,6 +113,7 @@ mod tests {
     fn address_is_filled_in_and_all_else_stays() {
         let expected = r#"{"Id":"abc","State":{"Pid":4711},"NetworkSettings":{"IPAddress":"10.32.0.1","IPPrefixLen":12,"MacAddress":"02:00:00:00:00:01","Networks":{"bridge":{"IPPrefixLen":16}},"GlobalIPv6Address":"fd77::1","GlobalIPv6PrefixLen":64},"Size":12345678901234567890}"#;
         let exec = |inside: &str| format!(r#"{{"ID":"e","ExitCode":null,"Container":{inside}}}"#);
+
         for (inspected, sent, expected) in [
             (
                 InspectTarget::Container,
@@ -126,9 +127,11 @@ mod tests {
                 inspected.process(&response).unwrap(),
                 Some((ContainerId::new("abc"), 4711))
             );
+
             let got = inspected.rewrite(response, &address()).unwrap().unwrap();
             assert_eq!(serde_json::to_string(&got).unwrap(), expected);
         }
+
         let exec = RawJsonObject::parse(br#"{"ID":"e","Pid":7}"#)
             .unwrap()
             .unwrap();

@@ -20,7 +20,7 @@ use weave_sockets::{SocketClaim, SocketKey};
 use super::listen_address::ListenAddress;
 use crate::engine::EngineAddress;
 
-/// Mode of the socket if Docker's own socket is not there to copy the mode from.
+/// Permissions of the proxy's socket if they cannot be copied from Docker's own socket.
 const SOCKET_MODE: u32 = 0o660;
 /// File name in the run directory.
 const SOCKET: &str = "weave.sock";
@@ -41,7 +41,7 @@ impl ListenError {
         weave_sockets::ports::is_tcp_conflict_with_user(&self.address, &self.source)
     }
 
-    /// Returns the conversion of the errors at an address.
+    /// Returns a function that wraps an I/O error with `address`, for use with `map_err`.
     fn at(address: impl ToString) -> impl FnOnce(io::Error) -> Self {
         let address = address.to_string();
         |source| Self { address, source }
@@ -125,7 +125,7 @@ impl ProxyListeners {
     /// are the sockets of the service manager.
     ///
     /// # Errors
-    /// The first address that fails.
+    /// Fails at the first address that cannot be listened on.
     pub async fn bind(
         addresses: &[(String, ListenAddress)],
         mut inherited: Vec<InheritedSocket>,
@@ -234,7 +234,8 @@ impl ProxyListeners {
         })?;
         self.claims.push(claim);
 
-        // Docker's socket may have got other permissions since the previous daemon copied them.
+        // The socket may be inherited from the previous daemon, and the permissions of Docker's socket
+        // may have changed since then. Apply them again.
         std::os::unix::fs::chown(path, access.user, access.group)?;
         fs::set_permissions(path, fs::Permissions::from_mode(access.mode))?;
 
@@ -244,7 +245,7 @@ impl ProxyListeners {
     }
 }
 
-/// Owner and mode of Docker's own socket, so that the same users may use the proxy.
+/// Returns the owner and mode of Docker's own socket, so that the same users can use the proxy.
 fn access_like(docker: &EngineAddress) -> SocketAccess {
     let found = match docker {
         EngineAddress::Unix(path) => fs::metadata(path).ok(),
@@ -321,6 +322,7 @@ mod tests {
         let _docker = UnixListener::bind(&docker).unwrap();
         fs::set_permissions(&docker, Permissions::from_mode(0o640)).unwrap();
         let engine = EngineAddress::Unix(docker.clone());
+
         let (link, socket) = (dir.path().join("other.sock"), run.join("weave.sock"));
         fs::write(&link, "").unwrap();
         let requested = parse_all(&[
@@ -328,6 +330,7 @@ mod tests {
             socket.to_str().unwrap(),
             &format!("unix://{}", link.display()),
         ]);
+
         let error = ProxyListeners::bind(&requested, Vec::new(), &run, &engine)
             .await
             .unwrap_err()
@@ -340,13 +343,15 @@ mod tests {
             )
         );
         assert!(!socket.exists(), "left behind");
+
         fs::remove_file(&link).unwrap();
-        // Left over by a killed daemon.
+        // Create the stale link and socket that a killed daemon leaves behind.
         std::os::unix::fs::symlink("/nowhere", &link).unwrap();
         drop(UnixListener::bind(&socket).unwrap());
         let listening = ProxyListeners::bind(&requested, Vec::new(), &run, &engine)
             .await
             .unwrap();
+
         assert_eq!(listening.listeners.len(), 2);
         assert!(listening.addresses[0].starts_with("tcp://127.0.0.1:"));
         assert_eq!(
@@ -358,9 +363,11 @@ mod tests {
             fs::metadata(&socket).unwrap().permissions().mode() & 0o777,
             0o640
         );
+
         drop(listening);
         assert!(fs::symlink_metadata(&link).is_err() && !socket.exists());
         assert!(docker.exists());
+
         for (address, text) in [
             (docker.to_str().unwrap(), "Docker itself listens there"),
             ("fd://", "no such socket was passed to us"),
@@ -372,6 +379,7 @@ mod tests {
             let expected = format!("Cannot listen on {address}: {text}");
             assert!(error.to_string().starts_with(&expected), "{error}");
         }
+
         assert!(docker.exists() && !socket.exists());
     }
 
@@ -385,6 +393,7 @@ mod tests {
         let listening = ProxyListeners::bind(&requested, Vec::new(), dir.path(), &engine)
             .await
             .unwrap();
+
         let moved = dir.path().join("moved.sock");
         fs::rename(&socket, &moved).unwrap();
         let _other = UnixListener::bind(&socket).unwrap();
@@ -399,6 +408,7 @@ mod tests {
         let unix = std::os::unix::net::UnixListener::bind(&path).unwrap();
         let tcp = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = tcp.local_addr().unwrap();
+
         let passed = || {
             let socket = |name: &str, number, fd| InheritedSocket {
                 name: name.to_owned(),
@@ -410,15 +420,16 @@ mod tests {
                 socket("web", 4, OwnedFd::from(tcp.try_clone().unwrap())),
             ]
         };
-        let (a, b) = (
+        let (unix_url, tcp_url) = (
             format!("unix://{}", path.display()),
             format!("tcp://{address}"),
         );
         let engine = EngineAddress::Tcp(String::new());
+
         for (address, addresses) in [
-            ("fd://", vec![a.clone(), b.clone()]),
-            ("fd://docker", vec![a]),
-            ("fd://4", vec![b]),
+            ("fd://", vec![unix_url.clone(), tcp_url.clone()]),
+            ("fd://docker", vec![unix_url]),
+            ("fd://4", vec![tcp_url]),
         ] {
             let listening =
                 ProxyListeners::bind(&parse_all(&[address]), passed(), dir.path(), &engine)
@@ -426,6 +437,7 @@ mod tests {
                     .unwrap();
             assert_eq!(listening.addresses, addresses, "{address}");
         }
+
         assert!(path.exists(), "the service manager's socket was removed");
     }
 }

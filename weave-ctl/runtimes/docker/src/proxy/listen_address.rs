@@ -34,7 +34,7 @@ impl ListenAddress {
         }
     }
 
-    /// A port without a host stands for all IPv4 addresses.
+    /// Creates a TCP address. A port without a host means all IPv4 addresses.
     fn tcp(address: &str) -> Self {
         match address.rsplit_once(':') {
             Some(("", port)) => Self::Tcp(format!("0.0.0.0:{port}")),
@@ -68,6 +68,7 @@ mod tests {
     fn addresses_are_parsed() {
         let tcp = |t: &str| Ok(ListenAddress::Tcp(t.to_owned()));
         let fd = |t: &str| Ok(ListenAddress::Inherited(Some(t.to_owned())));
+
         for (text, place) in [
             ("tcp://1.2.3.4:5", tcp("1.2.3.4:5")),
             ("1.2.3.4:5", tcp("1.2.3.4:5")),
@@ -87,6 +88,7 @@ mod tests {
         ] {
             assert_eq!(text.parse(), place, "{text}");
         }
+
         let error = "foo://bar"
             .parse::<ListenAddress>()
             .unwrap_err()

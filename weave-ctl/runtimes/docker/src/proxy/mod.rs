@@ -1,8 +1,8 @@
 //! Proxy for Docker's API (control.md 4.2 to 4.8), which attaches the containers that are started
 //! through it.
 //!
-//! `serve` accepts connections, `forward` passes requests to Docker, and `intercept` selects those
-//! to be changed. The changes are pure functions in `create`, `start`, `exec`, `inspect`,
+//! `serve` accepts connections, `forward` passes requests to Docker, and `intercept` picks the
+//! requests to rewrite. The rewrites are pure functions in `create`, `start`, `exec`, `inspect`,
 //! `hostname` and `rules`.
 //!
 //! # Design
@@ -23,8 +23,8 @@
 //! - **Disconnected clients.** During a response the proxy reads ahead to notice when the client
 //!   closes the connection (`proxy/shared.rs`). It then closes its connection to Docker, after the
 //!   whole request was written, so that Docker cancels the operation.
-//! - **Starting containers.** The proxy announces a container to the tracker of containers before
-//!   it asks Docker to start it, and answers the client after the container is attached.
+//! - **Starting containers.** The proxy tells the container tracker about a container before it asks
+//!   Docker to start it, and answers the client only once the container is attached.
 
 mod body;
 mod create;
@@ -123,7 +123,8 @@ pub(crate) enum ProxyFailure {
     /// Neither the request nor the image names a command.
     #[error("No command specified")]
     NoCommand,
-    /// Reason why the label `weave.egress` would not hold from the container's start.
+    /// The restrictions of the label `weave.egress` could not be enforced from the container's start, for
+    /// the given reason.
     #[error(
         "the proxy cannot apply the label weave.egress to this container, because {0}: give it a weave network with --net, or --net=none"
     )]

@@ -10,7 +10,8 @@ use serde_json::value::RawValue;
 
 use crate::inspect::StringOrList;
 
-/// JSON object. As in Docker, keys match in any letter case, and the last of equal keys counts.
+/// JSON object whose values stay unparsed until they are read. As in Docker, keys are
+/// case-insensitive, and the last of duplicate keys wins.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RawJsonObject(Vec<(String, Box<RawValue>)>);
 
@@ -196,6 +197,7 @@ mod tests {
         let text = r#"{"z":12345678901234567890123,"a":{ "x" : 1.50e3},"m":null,"s":"\u003c","a2":[1, 2]}"#;
         let mut object = RawJsonObject::parse(text.as_bytes()).unwrap().unwrap();
         assert_eq!(serde_json::to_string(&object).unwrap(), text);
+
         object.set("M", &["x"]).unwrap();
         object.set("new", &7).unwrap();
         assert_eq!(
@@ -209,6 +211,7 @@ mod tests {
         let text =
             r#"{"n":1,"t":"x","l":["a","b"],"o":{"k":"v"},"e":"","z":null,"T":"y","b":true}"#;
         let object = RawJsonObject::parse(text.as_bytes()).unwrap().unwrap();
+
         assert_eq!(
             object.text("t").unwrap(),
             "y",
@@ -224,6 +227,7 @@ mod tests {
         );
         assert_eq!(object.labels("o").unwrap().get("k").unwrap(), "v");
         assert!(object.object("z").unwrap().is_none() && object.has("z"));
+
         for (error, text) in [
             (
                 object.text("n").unwrap_err(),
@@ -258,6 +262,7 @@ mod tests {
                 "{text:?}"
             );
         }
+
         assert!(RawJsonObject::parse(b"{").is_err() && RawJsonObject::parse(b"hello").is_err());
         assert!(
             RawJsonObject::parse(b"{} and more")

@@ -11,7 +11,7 @@ const NONE: &str = "none";
 /// Word that requests an address of the default subnet; also the meaning of an empty value.
 const DEFAULT: &str = "net:default";
 
-/// Words of `WEAVE_CIDR`, in order; at least one.
+/// Whitespace-separated words of `WEAVE_CIDR`, each of which requests an address. Never empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WeaveCidr(Vec<String>);
 
@@ -44,7 +44,7 @@ impl WeaveCidr {
     /// Parses all words. Returns each request with its word.
     ///
     /// # Errors
-    /// The first invalid word.
+    /// Fails at the first invalid word.
     pub fn requests(&self) -> Result<Vec<(&str, Wanted)>, WeaveCidrError> {
         let mut requests = Vec::new();
 
@@ -69,7 +69,7 @@ pub(super) fn is_attachable(network_mode: &str) -> bool {
 /// `WEAVE_CIDR` get an address as well.
 ///
 /// # Errors
-/// The reason why the container is not attached.
+/// Fails with the reason if the container should not be attached.
 pub fn requested_addresses(
     network_mode: &str,
     env: &[String],
@@ -125,6 +125,7 @@ mod tests {
         for mode in ["", "none", "default", "bridge"] {
             assert!(requested_addresses(mode, &[], true).is_ok(), "{mode}");
         }
+
         for mode in ["host", "container:abc", "mynet"] {
             let error =
                 requested_addresses(mode, &env(&["WEAVE_CIDR=net:default"]), true).unwrap_err();
@@ -138,6 +139,7 @@ mod tests {
     #[test]
     fn weave_cidr_decides() {
         let default = || Ok(WeaveCidr(vec!["net:default".to_owned()]));
+
         for (entries, by_default, expected) in [
             (&[][..], true, default()),
             (&["A=1"], true, default()),
@@ -174,10 +176,14 @@ mod tests {
 
     #[test]
     fn words_are_parsed() {
-        let cidr = |text: &str| text.parse::<Cidr>().unwrap();
-        let words = |text: &str| {
+        fn cidr(text: &str) -> Cidr {
+            text.parse().unwrap()
+        }
+
+        fn words(text: &str) -> WeaveCidr {
             requested_addresses("", &env(&[&format!("WEAVE_CIDR={text}")]), true).unwrap()
-        };
+        }
+
         let several = words(
             "net:default  net:10.2.2.0/24\tip:10.3.9.1/24 10.4.0.1/8 fd00:1::3/64 net:10.2.3.7/24",
         );
@@ -195,6 +201,7 @@ mod tests {
                 ("net:10.2.3.7/24", Wanted::Any(Some(cidr("10.2.3.0/24")))),
             ]
         );
+
         for (text, error) in [
             (
                 "10.0.0.1",

@@ -156,7 +156,7 @@ async fn serve_http(
     // Data that hyper has read ahead is the beginning of the stream.
     let parts = connection.into_parts();
     stream.unread(parts.read_buf);
-    // The service holds another sender of hijacked connections.
+    // Drop the rest of hyper's state now. The service still owns a sender of the hijack channel.
     drop((parts.service, parts.io));
 
     hijack.run(stream).await

@@ -51,7 +51,7 @@ impl SharedStream {
         };
     }
 
-    /// Notifies after the next flush, which writes everything in hyper's buffers.
+    /// Signals `notify` after the next flush, when everything in hyper's buffers has been written.
     pub(super) fn when_flushed(&self, notify: Arc<Notify>) {
         self.lock().flushed = Some(notify);
     }
@@ -166,6 +166,7 @@ mod tests {
         let other = shared.clone();
         let mut ended = Box::pin(other.wait_for_end());
         assert!(futures_util::poll!(ended.as_mut()).is_pending());
+
         far.write_all(b"hello").await.unwrap();
         assert!(futures_util::poll!(ended.as_mut()).is_pending());
         far.shutdown().await.unwrap();
@@ -173,6 +174,7 @@ mod tests {
             futures_util::poll!(ended.as_mut()).is_pending(),
             "it is not taken"
         );
+
         shared.unread(Bytes::from_static(b"oh, "));
         let mut three = [0; 3];
         shared.read_exact(&mut three).await.unwrap();
@@ -181,6 +183,7 @@ mod tests {
         shared.read_to_string(&mut rest).await.unwrap();
         assert_eq!(rest, " hello");
         ended.await;
+
         // The sending direction is still open.
         shared.write_all(b"bye").await.unwrap();
         shared.close_write().await;

@@ -93,6 +93,7 @@ mod tests {
             let got = got.map(|body| serde_json::to_string(&body).unwrap());
             assert_eq!(got.as_deref(), expected, "{sent}");
         }
+
         let body = RawJsonObject::parse(br#"{"HostConfig":7}"#)
             .unwrap()
             .unwrap();

@@ -12,8 +12,8 @@ pub(super) fn passed() -> io::Result<Vec<InheritedSocket>> {
         .collect())
 }
 
-/// Returns whether a service manager waits for the readiness notification. During boot Docker may
-/// be waiting for it too, so the daemon must not wait for Docker.
+/// Returns whether a service manager is waiting for the daemon's readiness notification. During boot,
+/// Docker's start may depend on that notification, so the daemon must not wait for Docker in turn.
 pub fn is_awaited() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }

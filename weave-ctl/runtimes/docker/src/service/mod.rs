@@ -1,8 +1,9 @@
-//! Start and stop of all that the daemon does for Docker: the life cycle of its containers, the API
-//! proxy, and the network plugins.
+//! Starts and stops the daemon's Docker services: container life cycle tracking, the API proxy, and
+//! the network plugins.
 //!
-//! The services are prepared first, which checks the options and leaves nothing to undo, and
-//! started once the node runs. Their status, which the report shows, is available in both phases.
+//! `PreparedDockerServices` checks the options without changing anything on the host. Once the node
+//! runs, starting it yields `RunningDockerServices`. In both phases, `DockerServiceStatus` provides
+//! their state for the status report.
 
 mod inherited;
 mod plugin;
@@ -80,8 +81,8 @@ pub struct RunningDockerServices {
     plugin: Option<plugin::RunningPlugins>,
 }
 
-/// Checks that Docker answers within a time limit. A slow start of Docker is not a problem that
-/// `weave status` should show.
+/// Checks that Docker answers within a time limit. Exceeding it isn't recorded as a problem for `weave
+/// status`, because Docker may just be starting slowly.
 async fn check_docker(api: &EngineUrl, limit: Duration) -> Result<(), DockerError> {
     let answer = tokio::time::timeout(limit, crate::plugin::network::check(api)).await;
     answer.unwrap_or_else(|_| Err(DockerError::Refused("no answer".to_owned())))
@@ -120,8 +121,8 @@ impl PreparedDockerServices {
         })
     }
 
-    /// Opens the plugins' sockets, unless they are open. If that fails, plugins that the
-    /// user has not asked for are disabled.
+    /// Opens the plugins' sockets, unless they are already open. If that fails and the user didn't
+    /// explicitly ask for the plugins, disables them instead of returning an error.
     ///
     /// # Errors
     /// If a socket that the user has asked for cannot be opened.
@@ -171,7 +172,8 @@ impl PreparedDockerServices {
         let settings = &self.settings;
         let stop = watch::Sender::default();
 
-        // As a managed plugin, the daemon leaves the network `weave` and DNS to Docker.
+        // When it runs as a Docker-managed (v2) plugin, the daemon neither creates the network `weave`
+        // nor serves DNS inside containers.
         let plugin = settings.plugin.as_ref();
         let legacy = plugin.filter(|plugin| plugin.v2_multicast.is_none());
         let follows_docker = settings.api.is_some();
@@ -242,7 +244,8 @@ impl PreparedDockerServices {
     }
 }
 
-/// Returns the keeper of the Docker network `weave`; `None` if that network is not to be created.
+/// Returns the task state that maintains the Docker network `weave`, or `None` if the options rule
+/// out that network.
 fn network_keeper(
     settings: &DockerSettings,
     options: &PluginOptions,

@@ -29,13 +29,14 @@ use crate::plugin::{network, server};
 
 /// Time limit for Docker to create the network `weave` before the daemon reports readiness.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(20);
-/// The same limit if a service manager waits for the daemon, as Docker may be waiting too.
+/// Shorter time limit that applies if a service manager is waiting for the daemon, because Docker's
+/// start may depend on the daemon being ready.
 const SHORT_NETWORK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for which a daemon that stops waits for starting containers.
+/// How long a stopping daemon waits for containers that are still starting.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which the daemon looks for work that the standby process has left.
 const BACKLOG_INTERVAL: Duration = Duration::from_secs(2);
-/// Permissions of the sockets: root and the group chosen by an administrator.
+/// Permissions of the sockets, which admit root and a group that an administrator may set.
 const MODE: u32 = 0o660;
 
 /// Environment variable with the path of a file that the daemon creates once it has started. A
@@ -197,18 +198,11 @@ pub(super) async fn start(
     }
 
     if plugin.can_look_up() {
-        let checker = plugin.clone();
-        tasks.spawn(until(stopped(stop), async move {
-            checker.cut_off_strays().await
-        }));
-
-        let plugin = plugin.clone();
-        tasks.spawn(until(stopped(stop), async move {
-            plugin.follow_networks().await
-        }));
+        spawn_network_checks(&plugin, &mut tasks, stop);
     }
 
-    // A full or broken disk may have kept the standby process from recording a refusal.
+    // If the disk is full or broken, the standby process may have refused a container without being
+    // able to record it. So look for refused containers whenever Docker has weave networks.
     let may_have_refused = super::standby::has_networks(&paths.data_dir);
     tasks.spawn(until(
         stopped(stop),
@@ -218,8 +212,26 @@ pub(super) async fn start(
     Ok(RunningPlugins { tasks, lifecycle })
 }
 
-/// Does the work that was left while the daemon was unavailable, which also happens when it is only
-/// slow.
+/// Spawns the tasks that periodically compare the plugin's state with Docker's containers and
+/// networks.
+fn spawn_network_checks(
+    plugin: &Arc<Plugin<Endpoints>>,
+    tasks: &mut JoinSet<()>,
+    stop: &watch::Sender<bool>,
+) {
+    let checker = plugin.clone();
+    tasks.spawn(until(stopped(stop), async move {
+        checker.cut_off_strays().await
+    }));
+
+    let follower = plugin.clone();
+    tasks.spawn(until(stopped(stop), async move {
+        follower.follow_networks().await
+    }));
+}
+
+/// Periodically carries out the work in the backlog. New work can appear while this daemon runs,
+/// because the standby process also answers Docker when the daemon is merely slow.
 async fn follow_backlog(plugin: Arc<Plugin<Endpoints>>, mut has_refused: bool) {
     let mut restarter = ContainerRestarter::default();
 
@@ -230,7 +242,8 @@ async fn follow_backlog(plugin: Arc<Plugin<Endpoints>>, mut has_refused: bool) {
             has_refused = !restarter.run(docker).await.unwrap_or(false);
         }
 
-        // This comes last, so that Docker has time to record the container's failure.
+        // Act on a new refusal only in the next round, so that Docker has time to record the container's
+        // failure.
         has_refused |= plugin.backlog.take_refusal().await;
     }
 }
@@ -254,7 +267,7 @@ impl RunningPlugins {
     pub(super) async fn stop(self) {
         self.tasks.join_all().await;
 
-        // Without this daemon, the containers that are starting would fail.
+        // Let containers that are starting finish, because they would fail without this daemon.
         let _ = timeout(STOP_TIMEOUT, self.lifecycle.wait_for_starts()).await;
     }
 }

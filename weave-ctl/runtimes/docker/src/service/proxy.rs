@@ -1,5 +1,8 @@
 //! Starts the Docker API proxy, and gives it access to DNS settings and container addresses
 //! (control.md 4.2).
+//!
+//! `prepare` checks the options and returns a `PreparedProxy`. If Docker isn't running yet, the
+//! proxy opens its listeners later, as soon as Docker answers.
 
 use std::io;
 use std::net::IpAddr;
@@ -24,8 +27,8 @@ use crate::proxy::{self, ContainerAddress, DnsSettings, InheritedSocket, Proxy, 
 use crate::tls::acceptor;
 use crate::wait_directories::WaitDirectories;
 
-/// Time limit for Docker's reply at start if a service manager waits for the daemon, as Docker may
-/// be waiting too.
+/// Shorter time limit for Docker's first reply. It applies if a service manager is waiting for the
+/// daemon, because Docker's start may depend on the daemon being ready.
 const SHORT_DOCKER_TIMEOUT: Duration = Duration::from_millis(500);
 /// First delay between attempts to reach Docker. It doubles with each attempt, up to [`MAX_DELAY`].
 const FIRST_DELAY: Duration = Duration::from_secs(1);
@@ -53,7 +56,8 @@ pub(super) async fn prepare(
         return Ok(None);
     };
 
-    // Prepared even without a proxy, for containers of an earlier run.
+    // Prepare the wait helper even if the proxy is off, because containers that an earlier proxy
+    // created still mount it.
     let directories =
         WaitDirectories::prepare(&settings.paths.data_dir, settings.proxy.multicast_route);
     if settings.proxy.run == ActivationMode::Off {
@@ -63,7 +67,8 @@ pub(super) async fn prepare(
         return Ok(None);
     }
 
-    // At a restart or a boot, the network must come back even if the proxy cannot.
+    // Under a supervisor, a failing proxy isn't fatal: the network must come back after a restart or
+    // a boot even if the proxy cannot.
     let is_required = is_requested && !settings.managed;
     let tls = settings.proxy.tls.as_ref().map(acceptor).transpose();
     let engine = EngineAddress::parse(api.as_str())
@@ -81,13 +86,35 @@ pub(super) async fn prepare(
             }
         };
 
+    let listening = listen_if_docker_answers(settings, &engine, &inherited, is_required).await?;
+
+    Ok(Some(PreparedProxy {
+        engine,
+        directories,
+        tls,
+        inherited,
+        listening,
+    }))
+}
+
+/// Opens the listeners if Docker already answers. Returns `None` if the proxy has to start later.
+/// With `is_required`, an unavailable Docker is an error instead.
+async fn listen_if_docker_answers(
+    settings: &DockerSettings,
+    engine: &EngineAddress,
+    inherited: &[InheritedSocket],
+    is_required: bool,
+) -> anyhow::Result<Option<ProxyListeners>> {
+    let api = &settings.api;
+    let is_requested = settings.proxy.run == ActivationMode::Asked;
     let limit = if is_awaited() && !is_requested {
         SHORT_DOCKER_TIMEOUT
     } else {
         DOCKER_TIMEOUT
     };
-    let listening = match check_docker(api, limit).await {
-        Ok(()) if is_requested => match listen(settings, &engine, &inherited).await {
+
+    Ok(match check_docker(api, limit).await {
+        Ok(()) if is_requested => match listen(settings, engine, inherited).await {
             Err(error)
                 if error
                     .downcast_ref()
@@ -98,27 +125,18 @@ pub(super) async fn prepare(
             }
             listening => Some(listening?),
         },
-        Ok(()) => listen(settings, &engine, &inherited).await.ok(),
-        // A service manager may start the daemon before Docker; the proxy then starts later.
+        Ok(()) => listen(settings, engine, inherited).await.ok(),
         Err(why) if is_required => {
             bail!("Could not start proxy: no Docker at {api}: {why}")
         }
+        // A service manager may start the daemon before Docker; the proxy then starts later.
         Err(why) => {
             if is_awaited() {
                 tracing::info!(error = %why, "the Docker API proxy starts as soon as Docker answers");
             }
             None
         }
-    };
-
-    Ok(Some(PreparedProxy {
-        api: api.clone(),
-        engine,
-        directories,
-        tls,
-        inherited,
-        listening,
-    }))
+    })
 }
 
 async fn listen(
@@ -232,8 +250,8 @@ async fn wait_for_docker(
     }
 }
 
-/// Returns the address at which containers can reach WeaveDNS. If the user has made it listen on
-/// all addresses, that is the one of Docker's bridge.
+/// Returns the address at which containers can reach WeaveDNS. If the user has made WeaveDNS listen on
+/// all addresses, returns the address of Docker's bridge.
 async fn nameserver(endpoints: Endpoints, docker_bridge: String) -> Option<IpAddr> {
     let settings = endpoints.settings();
     let server = *endpoints.control().dns_address()?.ip();

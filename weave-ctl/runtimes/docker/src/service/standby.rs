@@ -1,4 +1,7 @@
-//! What the standby process does for Docker while the daemon doesn't answer (control.md 4.9, 8.7).
+//! Docker support for times when the daemon isn't running (control.md 4.9, 8.7).
+//!
+//! `serve` answers Docker's plugin calls from the standby process. The other functions find the
+//! networks and containers that depend on weave, without the help of a daemon.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -22,10 +25,11 @@ use crate::plugin::options::{DockerNetworkStore, FILE_NAME};
 use crate::plugin::server;
 use crate::plugin::standby::StandbyBackend;
 
-/// Files in the data directory that describe Docker rather than this host's membership.
+/// Files in the data directory that describe Docker's state, as opposed to this host's membership in
+/// the cluster.
 pub const FILES: [&str; 3] = [FILE_NAME, REMOVALS, REFUSED];
 
-/// Returns whether Docker has networks of weave's drivers. If the list is damaged, it may have.
+/// Returns whether Docker has networks that use weave's drivers. A damaged list counts as true.
 #[must_use]
 pub fn has_networks(data_dir: &Path) -> bool {
     let text = std::fs::read(data_dir.join(FILE_NAME));
@@ -39,8 +43,8 @@ pub fn describe_networks(data_dir: &Path) -> Vec<String> {
     DockerNetworkStore::load(data_dir.join(FILE_NAME)).descriptions()
 }
 
-/// Returns the names of the devices that Docker makes for its named networks. They outlive the
-/// daemon, and also a reset.
+/// Returns the names of the bridge devices that Docker creates for named networks. These devices
+/// survive both the daemon's exit and a reset.
 #[must_use]
 pub fn bridge_names(data_dir: &Path) -> Vec<String> {
     let mut networks = DockerNetworkStore::load(data_dir.join(FILE_NAME)).all();
@@ -50,9 +54,9 @@ pub fn bridge_names(data_dir: &Path) -> Vec<String> {
 }
 
 /// Returns whether a running container of the engine at `host` was started with a `--dns` that
-/// `is_wanted` accepts. An engine that can't be reached has none.
+/// `is_wanted` accepts. Returns false if the engine is unreachable.
 pub async fn uses_nameserver(host: &EngineUrl, is_wanted: impl Fn(Ipv4Addr) -> bool) -> bool {
-    // A request would make systemd start an engine that the user has stopped.
+    // Don't send a request to a stopped engine, because systemd's socket activation would start it.
     if !is_engine_running() {
         return false;
     }
@@ -71,9 +75,9 @@ pub async fn uses_nameserver(host: &EngineUrl, is_wanted: impl Fn(Ipv4Addr) -> b
     false
 }
 
-/// Describes what the containers of the proxy, of `weave dns-args`, of Compose projects and of
-/// sandboxes lose without weave. `is_ours` accepts the addresses of weave's DNS server. An engine
-/// that can't be reached has no containers.
+/// Describes what containers would lose without weave. This covers containers that use the proxy or
+/// `weave dns-args`, Compose projects, and sandboxes. `is_ours` recognizes the addresses of weave's
+/// DNS server. Returns nothing if the engine is unreachable.
 pub async fn container_losses(host: &EngineUrl, is_ours: impl Fn(Ipv4Addr) -> bool) -> Vec<String> {
     let mut losses = Vec::new();
     if !is_engine_running() {
@@ -151,7 +155,7 @@ pub fn default_key(path: &Path) -> SocketKey {
     }
 }
 
-/// Opens the default sockets of the drivers, except those at which a process listens already.
+/// Opens the drivers' default sockets, skipping any on which another process already listens.
 #[must_use]
 pub fn open_missing_sockets(plugin_dir: &Path) -> Vec<(SocketKey, OwnedFd)> {
     let mut opened = Vec::new();
@@ -168,7 +172,7 @@ pub fn open_missing_sockets(plugin_dir: &Path) -> Vec<(SocketKey, OwnedFd)> {
 /// Answers Docker on the socket of a driver until `stop` completes.
 ///
 /// # Errors
-/// If the runtime doesn't accept the socket.
+/// If the socket cannot be registered with the async runtime.
 pub async fn serve(
     listener: UnixListener,
     path: &Path,

@@ -1,10 +1,10 @@
-//! The container's route, and the path between two hosts.
+//! The steps of a `ConnectionTrace` that check the container's route, and the path between two hosts.
 
 use std::net::IpAddr;
 
 use weave_inspect::messages::{Container, Host, Outcome as Probed, PathKind, Test};
 
-use super::{ConnectionTrace, ECHO, PingFault, PingFaultCause};
+use super::{AddressPair, ConnectionTrace, ECHO, PingFault, PingFaultCause};
 use crate::inspect::{latency, names};
 
 /// Returns whether a container has an address of the same IP version as `target`.
@@ -15,9 +15,30 @@ fn has_family(container: &Container, target: IpAddr) -> bool {
         .any(|own| own.is_ipv4() == target.is_ipv4())
 }
 
+/// Returns the fault for a client without a usable route. `elsewhere` is appended to the message, and names
+/// the interface that the client would use instead.
+fn routing_fault(client: &Container, server: Option<&Container>, elsewhere: &str) -> PingFault {
+    let client = &client.end;
+
+    match server {
+        Some(server) => PingFault::new(
+            PingFaultCause::OtherSubnet,
+            format!(
+                "{client} is in a different subnet from {}{elsewhere}",
+                server.end
+            ),
+            ["attach both to one subnet: weave attach net:SUBNET CONTAINER"],
+        ),
+        None => {
+            let what = format!("{client} has no route to that address");
+            PingFault::new(PingFaultCause::NoRoute, what, None::<&str>)
+        }
+    }
+}
+
 impl<'a> ConnectionTrace<'a> {
-    /// Checks the path between two hosts in both directions. Their daemons keep validating it, so
-    /// this sends nothing.
+    /// Checks the path between two hosts in both directions. This sends no packets, because their daemons
+    /// already probe the path continuously.
     pub(super) fn between_hosts(
         &mut self,
         first: &'a Host,
@@ -49,19 +70,20 @@ impl<'a> ConnectionTrace<'a> {
         ))
     }
 
-    /// Returns the source and the first of `targets` for which the container has a route.
+    /// Returns the first of `targets` for which the client has a route, and the source address to use.
     pub(super) async fn route(
         &mut self,
-        (host, client): (&Host, &Container),
+        host: &Host,
+        client: &Container,
         targets: &[IpAddr],
         server: Option<&Container>,
-    ) -> Result<(IpAddr, IpAddr), PingFault> {
+    ) -> Result<AddressPair, PingFault> {
         let pairs = targets
             .iter()
             .flat_map(|&target| client.addresses.iter().map(move |own| (*own, target)))
             .filter(|(own, target)| {
-                // Another interface may have a family that the container lacks on the weave
-                // network.
+                // For an outside target, also try an IP family that the client doesn't have on the weave
+                // network. One of its other interfaces may have it.
                 own.is_ipv4() == target.is_ipv4()
                     || (server.is_none() && !has_family(client, *target))
             });
@@ -72,14 +94,19 @@ impl<'a> ConnectionTrace<'a> {
 
         for (own, target) in pairs {
             match self.probe(host, own, Test::Route(target)).await? {
-                // One interface can have several addresses, and rules see the one that the kernel
-                // chooses.
+                // Skip this address if the kernel would send from another address of the client, because policy
+                // rules see that one.
                 Probed::Route { source, .. }
                     if source != own && client.addresses.contains(&source) => {}
                 Probed::Route {
                     is_weave, gateway, ..
                 } if is_weave => match gateway {
-                    None => return Ok((own, target)),
+                    None => {
+                        return Ok(AddressPair {
+                            source: own,
+                            target,
+                        });
+                    }
                     Some(gateway) => routed = routed.or(Some((own, target, gateway))),
                 },
                 Probed::Route { device, source, .. } if server.is_none() => {
@@ -102,34 +129,24 @@ impl<'a> ConnectionTrace<'a> {
                 )
             {
                 self.step("route", format!("through the gateway {gateway}"));
-                return Ok((own, target));
+                return Ok(AddressPair {
+                    source: own,
+                    target,
+                });
             }
         }
 
         if let Some((own, target, device, source)) = other_exit {
             self.step("route", format!("by {device}, outside the weave network"));
 
-            // The host refuses probes from an address that it does not know, such as that of a
-            // macvlan interface.
+            // Use the route's source address only if the host accepts probes from it. It refuses addresses
+            // that it doesn't know, such as that of a macvlan interface.
             let is_known = self.probe(host, source, Test::Route(target)).await.is_ok();
-            return Ok((if is_known { source } else { own }, target));
+            let source = if is_known { source } else { own };
+            return Ok(AddressPair { source, target });
         }
 
-        let client = &client.end;
-        Err(match server {
-            Some(server) => PingFault::new(
-                PingFaultCause::OtherSubnet,
-                format!(
-                    "{client} is in a different subnet from {}{elsewhere}",
-                    server.end
-                ),
-                ["attach both to one subnet: weave attach net:SUBNET CONTAINER"],
-            ),
-            None => {
-                let what = format!("{client} has no route to that address");
-                PingFault::new(PingFaultCause::NoRoute, what, None::<&str>)
-            }
-        })
+        Err(routing_fault(client, server, &elsewhere))
     }
 
     pub(super) fn hops(&mut self, first: &'a Host, last: &'a str) -> Result<(), PingFault> {
@@ -202,7 +219,8 @@ impl<'a> ConnectionTrace<'a> {
         Ok(())
     }
 
-    /// Checks the path to `peer`, and the way back if that host has answered as `last`.
+    /// Checks the path to `peer`. If that host has answered the cluster query, `last` describes it, and the
+    /// return path is checked too.
     pub(super) fn hops_both_ways(
         &mut self,
         first: &'a Host,

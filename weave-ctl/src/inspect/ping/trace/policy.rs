@@ -7,7 +7,7 @@ use weave_client::within;
 use weave_inspect::messages::{Host, Kind};
 use weave_policy::workload::Port;
 
-use super::{ConnectionTrace, PingFault, PingFaultCause, PingPair};
+use super::{AddressPair, ConnectionTrace, PingFault, PingFaultCause, PingPair};
 use crate::Failure;
 use crate::inspect::TIMEOUT;
 
@@ -25,8 +25,7 @@ impl ConnectionTrace<'_> {
         &mut self,
         host: &Host,
         pair: &PingPair,
-        source: IpAddr,
-        target: IpAddr,
+        addresses: AddressPair,
     ) -> Result<(), PingFault> {
         let server = pair.server.as_ref();
         let names = server.map_or_else(
@@ -37,7 +36,7 @@ impl ConnectionTrace<'_> {
         let request = CheckConnection {
             names,
             to_host: exposed.and_then(|server| Some(self.host_of(server).ok()??.peer.clone())),
-            ..question_of_pair(host, pair, [source, target], pair.port)
+            ..question_of_pair(host, pair, addresses, pair.port)
         };
 
         let verdict = self.check(request).await?;
@@ -87,13 +86,16 @@ pub(super) fn question(source: IpAddr, target: impl ToString, port: Port) -> Che
     CheckConnection::new(source.to_string(), target.to_string(), port.into())
 }
 
-/// As [`question`], for a client on `host` whose source may be on another interface than weave's.
+/// Like [`question`], but also names the client's `host` if the source address isn't one of the client's
+/// weave addresses.
 pub(super) fn question_of_pair(
     host: &Host,
     pair: &PingPair,
-    [source, target]: [IpAddr; 2],
+    addresses: AddressPair,
     port: Port,
 ) -> CheckConnection {
+    let AddressPair { source, target } = addresses;
+
     CheckConnection {
         from_host: (!pair.client.addresses.contains(&source)).then(|| host.peer.clone()),
         ..question(source, target, port)

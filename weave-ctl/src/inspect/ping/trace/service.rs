@@ -57,8 +57,8 @@ impl ConnectionTrace<'_> {
         Ok(pairs)
     }
 
-    /// Tests a backend, which tells where a fault is, and then the ClusterIP, as the client would
-    /// use it.
+    /// Tests a backend directly, which pinpoints any fault, and then tests the ClusterIP that the client would
+    /// really use.
     pub(super) async fn follow_call(
         &mut self,
         pair: &PingPair,
@@ -111,8 +111,8 @@ impl ConnectionTrace<'_> {
         Ok(summary)
     }
 
-    /// Returns the denial that keeps a pod from the cluster's DNS, without which it finds no
-    /// Service by name.
+    /// Returns the policy denial, if any, that blocks a pod from reaching the cluster's DNS, and thus from
+    /// resolving Services by name.
     async fn dns_denial(&self, client: &Container) -> Option<(PingFaultCause, String)> {
         let dns = self
             .view

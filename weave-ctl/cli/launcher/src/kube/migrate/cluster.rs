@@ -1,4 +1,8 @@
-//! Snapshot of the objects on which a migration depends.
+//! Snapshot of the Kubernetes objects on which a migration depends.
+//!
+//! `LiveCluster` reads Weave Net's `DaemonSet`, the nodes, the pods and the network policies once,
+//! before anything is changed. It then tells which nodes still run Weave Net, and whether weave can
+//! run on them.
 
 use std::collections::BTreeSet;
 
@@ -67,8 +71,8 @@ impl DaemonSet {
         &self.spec.template.spec
     }
 
-    /// Returns whether `kubectl apply` would remove Weave Net's containers. It removes only what it
-    /// has added itself.
+    /// Returns whether `kubectl apply` would remove Weave Net's containers. That command only
+    /// removes fields that an earlier `kubectl apply` has added.
     pub(super) fn can_be_replaced_by_apply(&self) -> bool {
         let manifest = self.metadata.annotations.get(LAST_APPLIED);
         let applied = manifest.and_then(|text| serde_json::from_str::<Self>(text).ok());
@@ -95,7 +99,7 @@ pub(super) struct LiveCluster {
     /// Pods of all namespaces.
     pub(super) pods: Vec<Pod>,
     pub(super) policies: Vec<NetworkPolicy>,
-    /// Kinds of the objects named like the DaemonSet that exist already, such as `Secret`.
+    /// Kinds, such as `Secret`, of the existing objects that have the same name as the DaemonSet.
     pub(super) existing_kinds: BTreeSet<String>,
     pub(super) has_admission_policies: bool,
     /// Whether kube-proxy is known to use IPVS.
@@ -146,8 +150,8 @@ impl LiveCluster {
             .filter(|pod| pod.belongs_to(DAEMON_SET) && !pod.spec.node_name.is_empty())
     }
 
-    /// Returns the names of the nodes that still run Weave Net, in the order in which they move. A
-    /// node whose pod is not ready may be cut off already, so it goes first.
+    /// Returns the names of the nodes that still run Weave Net, in the order in which to migrate
+    /// them. Nodes whose pod is not ready come first, because they may already be cut off.
     pub(super) fn nodes_with_weave_net(&self) -> Vec<&str> {
         let mut old_pods: Vec<&Pod> = self
             .daemon_pods()
@@ -161,9 +165,9 @@ impl LiveCluster {
             .collect()
     }
 
-    /// Checks that weave can run on each node that runs Weave Net. One unfit node stops the whole
-    /// migration, because all nodes share the DaemonSet: it would get weave as soon as anything
-    /// deletes its pod.
+    /// Checks that weave can run on every node that runs Weave Net. A single unsuitable node blocks
+    /// the whole migration: all nodes share one DaemonSet, so that node would get weave as soon as
+    /// anything deletes its pod.
     pub(super) fn check_nodes(&self) -> Outcome {
         let remaining = self.nodes_with_weave_net();
 

@@ -1,5 +1,7 @@
-//! Differences in behaviour between Weave Net and weave, as one paragraph for each that concerns
-//! this cluster.
+//! Tells the user how weave will behave differently from Weave Net in this cluster.
+//!
+//! `find` examines the network policies, the pods, the daemon's options and the DaemonSet of a
+//! `LiveCluster`, and returns one paragraph for each difference that applies.
 
 use serde_json::Value;
 use weave_kube::objects::{Container, NPC_CONTAINER, NetworkPolicy, Pod};
@@ -10,7 +12,7 @@ use super::list;
 use crate::Failure;
 use crate::launch::parse_weave_net_options;
 
-/// Returns the differences, those that can break connections first.
+/// Returns the differences, starting with the ones that can break connections.
 ///
 /// # Errors
 /// If Weave Net has an option that weave refuses.
@@ -220,7 +222,8 @@ fn of_daemon_set(cluster: &LiveCluster, daemon: &Container) -> Vec<String> {
     differences
 }
 
-/// Lists the selected pods among those that run in the pod network; `None` if there are none.
+/// Lists the names of the pods on the pod network that `is_selected` accepts; `None` if there are
+/// none.
 fn names_of_pods(cluster: &LiveCluster, is_selected: impl Fn(&Pod) -> bool) -> Option<String> {
     let names: Vec<String> = cluster
         .pods

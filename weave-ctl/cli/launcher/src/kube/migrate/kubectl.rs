@@ -50,7 +50,6 @@ impl Kubectl {
 
     /// Runs a command that reads a manifest from standard input, and returns its output.
     pub(super) fn run_with_input(&self, args: &[&str], input: &str) -> Result<String, Failure> {
-        let cannot_run = |error| failure!("cannot run kubectl: {error}");
         let mut child = Command::new("kubectl")
             .args(&self.options)
             .arg(format!("--namespace={NAMESPACE}"))
@@ -62,7 +61,8 @@ impl Kubectl {
             .map_err(cannot_run)?;
 
         if let Some(mut stdin) = child.stdin.take() {
-            // If kubectl has ended early, its own message below says why.
+            // Ignore write errors. If kubectl has exited early, its own error message is reported
+            // below.
             let _ = stdin.write_all(input.as_bytes());
         }
         let output = child.wait_with_output().map_err(cannot_run)?;
@@ -73,4 +73,8 @@ impl Kubectl {
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
+}
+
+fn cannot_run(error: std::io::Error) -> Failure {
+    failure!("cannot run kubectl: {error}")
 }

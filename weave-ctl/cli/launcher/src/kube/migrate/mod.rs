@@ -22,7 +22,7 @@ use rollout::Rollout;
 
 use crate::{Failure, Outcome, note, out};
 
-/// Namespace of Weave Net, which its programs don't let anybody change.
+/// Namespace of Weave Net's objects. It is hard-coded in Weave Net's programs.
 pub(super) const NAMESPACE: &str = "kube-system";
 /// Maximum number of names in a list for the user.
 const MAX_NAMES: usize = 10;
@@ -122,8 +122,7 @@ fn select_nodes<'a>(args: &MigrateArgs, cluster: &'a LiveCluster) -> Result<Vec<
     Ok(nodes)
 }
 
-/// Returns the last line of a run that has changed nothing. `remaining` are the nodes that run
-/// Weave Net.
+/// Returns the closing advice of a dry run. `remaining` lists the nodes that still run Weave Net.
 fn next_step(remaining: &[&str]) -> String {
     match remaining.first() {
         None => "No node runs Weave Net.".to_owned(),

@@ -1,8 +1,8 @@
-//! weave's objects, adapted to the DaemonSet that they replace.
+//! Builds weave's Kubernetes objects, adapted to the Weave Net DaemonSet that they replace.
 //!
-//! The new DaemonSet is the live one with Weave Net's containers exchanged for weave's. So it keeps
-//! whatever an installer or the operator has chosen: the selector, which cannot change, the nodes
-//! on which it runs, and other containers.
+//! `ReplacementObjects` starts from the live DaemonSet and swaps Weave Net's containers for
+//! weave's. This preserves what an installer or the operator has chosen: the selector, which is
+//! immutable, the nodes to run on, and any other containers.
 
 use std::path::{Path, PathBuf};
 
@@ -60,8 +60,9 @@ pub(super) struct ReplacementObjects {
 }
 
 impl ReplacementObjects {
-    /// Derives the objects from the live DaemonSet. If that has weave already, whoever put it
-    /// there, they only complete it. `image` replaces weave's.
+    /// Derives the objects from the live DaemonSet. If the DaemonSet already contains weave, for
+    /// example from Helm, only the remains of Weave Net are removed from it. `image` overrides
+    /// weave's image.
     pub(super) fn new(cluster: &LiveCluster, image: Option<&str>) -> Result<Self, Failure> {
         let live = &cluster.daemon_set;
         let mut prerequisites = parse(MANIFEST)?;
@@ -73,7 +74,7 @@ impl ReplacementObjects {
             NodeDirectories::of(live)?.apply_to(&mut standard.spec.template.spec);
             merge(live, &standard)?
         } else {
-            // They exist, and may have rights that Helm has added.
+            // Don't overwrite the existing roles, which may have permissions that Helm has added.
             prerequisites.clear();
             live.clone()
         };
@@ -87,8 +88,8 @@ impl ReplacementObjects {
             set_image(pod, image);
         }
 
-        // Somebody may apply the printed manifest. It must not reach a node with `weave-npc` still
-        // in it.
+        // The user may pass the printed manifest to `kubectl apply`, which would leave `weave-npc`
+        // in the pod. Disable automatic rollouts, so that such a pod never reaches a node.
         if !live.can_be_replaced_by_apply() {
             daemon_set.spec.update_strategy = json!({"type": "OnDelete"});
         }
@@ -125,8 +126,8 @@ fn take_daemon_set(objects: &mut Vec<Value>) -> Result<DaemonSet, Failure> {
     serde_json::from_value(found.unwrap_or_default()).map_err(Failure::error)
 }
 
-/// Returns whether an object of weave's manifest has to be applied. Applying an empty Secret over
-/// that of Kubespray, for example, would delete the password in it.
+/// Returns whether an object from weave's manifest should be applied. Existing objects are kept:
+/// for example, applying our empty Secret over Kubespray's would delete the password.
 fn is_needed(object: &Value, cluster: &LiveCluster) -> bool {
     let kind = object["kind"].as_str().unwrap_or_default();
     let is_supported = cluster.has_admission_policies || !kind.starts_with(ADMISSION_POLICY);
@@ -168,7 +169,8 @@ fn remove_weave_net(pod: &mut PodSpec) {
     pod.volumes = mounted.cloned().collect();
 }
 
-/// Returns the DaemonSet `weave-rollback` with the nodes, the image and the directories of weave's.
+/// Returns the DaemonSet `weave-rollback`, configured with the same nodes, image and directories as
+/// `daemon_set`.
 fn rollback_for(daemon_set: &DaemonSet) -> Result<DaemonSet, Failure> {
     let model = daemon_set.pod_spec();
     let mut rollback = take_daemon_set(&mut parse(ROLLBACK_MANIFEST)?)?;
@@ -194,8 +196,8 @@ fn rollback_for(daemon_set: &DaemonSet) -> Result<DaemonSet, Failure> {
     Ok(rollback)
 }
 
-/// Returns the live DaemonSet with weave's daemon in the place of Weave Net's. `standard` is that
-/// of weave's manifest.
+/// Returns the live DaemonSet with Weave Net's daemon replaced by weave's. `standard` is the
+/// DaemonSet from weave's own manifest.
 fn merge(live: &DaemonSet, standard: &DaemonSet) -> Result<DaemonSet, Failure> {
     let mut merged = live.clone();
 
@@ -214,7 +216,7 @@ fn merge(live: &DaemonSet, standard: &DaemonSet) -> Result<DaemonSet, Failure> {
         template.metadata.labels.entry(name).or_insert(value);
     }
 
-    // Prometheus would otherwise look for a declared port, and weave's container has none.
+    // weave's container declares no ports, so tell Prometheus explicitly which port to scrape.
     if template
         .metadata
         .annotations
@@ -255,7 +257,8 @@ fn merge_pod(live: &DaemonSet, standard: &DaemonSet) -> Result<PodSpec, Failure>
         .retain(|volume| ours.volumes.iter().all(|own| own.name != volume.name));
     pod.volumes.splice(..0, ours.volumes.iter().cloned());
 
-    // `serviceAccount` is an old name that the API server fills in.
+    // Drop `serviceAccount`, a deprecated alias of `serviceAccountName` that the API server fills
+    // in.
     pod.other.remove("serviceAccount");
     for (field, value) in &ours.other {
         let keeps_live_value = PLACEMENT.contains(&field.as_str());
@@ -275,7 +278,8 @@ fn is_mounted(volume: &Volume, pod: &PodSpec) -> bool {
         .any(|mount| mount.name == volume.name)
 }
 
-/// Returns weave's container with the settings of Weave Net's three.
+/// Returns weave's container, with the settings carried over from Weave Net's daemon, init and
+/// `weave-npc` containers.
 fn merge_daemon(live: &DaemonSet, standard: &Container) -> Result<Container, Failure> {
     let old = live.daemon()?;
     let mut daemon = standard.clone();
@@ -289,7 +293,7 @@ fn merge_daemon(live: &DaemonSet, standard: &Container) -> Result<Container, Fai
         daemon.other.insert("envFrom".to_owned(), sources.clone());
     }
 
-    // The container that installs the CNI plugin decides on hairpin mode.
+    // Take HAIRPIN_MODE from the container that installs the CNI plugin, where it had its effect.
     let installer = installer(live)?;
     daemon
         .env
@@ -313,7 +317,7 @@ fn merge_daemon(live: &DaemonSet, standard: &Container) -> Result<Container, Fai
         set_probe_port(&mut daemon, port);
     }
 
-    // Other mounts may have a file that an option names.
+    // Keep the user's own mounts, because an option may refer to a file in one of them.
     let data_dir = data_directory(old)?;
     for mount in &old.volume_mounts {
         let path = Path::new(&mount.mount_path);
@@ -339,7 +343,8 @@ fn set_probe_port(daemon: &mut Container, port: u16) {
     }
 }
 
-/// Returns the container that installs the CNI plugin. Before Weave Net 2.8, that was the daemon's.
+/// Returns the container that installs the CNI plugin: the init container or, before Weave Net 2.8,
+/// the daemon's container.
 fn installer(live: &DaemonSet) -> Result<&Container, Failure> {
     let mut init_containers = live.pod_spec().init_containers.iter();
     match init_containers.find(|container| container.name == INIT_CONTAINER) {
@@ -408,8 +413,8 @@ impl NodeDirectories {
     }
 }
 
-/// Returns the path on the node that a container sees at `inside`; `None` if that is not in a
-/// `hostPath` volume.
+/// Translates the path `inside` a container to the corresponding path on the node. Returns `None`
+/// if it is not in a `hostPath` volume.
 fn path_on_node(pod: &PodSpec, container: &Container, inside: &Path) -> Option<PathBuf> {
     let mount = container
         .volume_mounts

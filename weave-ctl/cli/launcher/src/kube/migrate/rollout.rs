@@ -1,7 +1,8 @@
-//! The steps that change the cluster.
+//! The steps of a migration that change the cluster.
 //!
-//! The DaemonSet has the update strategy `OnDelete` for as long as a node runs Weave Net, so that
-//! only the chosen nodes move.
+//! `Rollout` installs the new objects, and then moves one node at a time by deleting its Weave Net
+//! pod. The DaemonSet keeps the update strategy `OnDelete` as long as any node runs Weave Net, so
+//! that only the chosen nodes move.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -19,13 +20,13 @@ use crate::{Failure, Outcome, note};
 const ROLLBACK_DAEMON_SET: &str = "weave-rollback";
 /// Time limit for a pod to become ready, which may include the download of its image.
 const TIMEOUT: Duration = Duration::from_secs(300);
-/// Time for which a pod has to stay ready. One that fails at its start can look ready for a moment.
+/// How long a pod has to stay ready, since a pod that fails at startup can look ready for a moment.
 const SETTLING_TIME: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Time for which Weave Net goes on after its pod has been deleted, if it ignores SIGTERM. weave's
-/// pod starts meanwhile.
+/// Grace period of Weave Net's pod. If Weave Net ignores SIGTERM, it keeps running this long while
+/// weave's pod starts.
 const OVERLAP_SECONDS: u32 = 5;
-/// Reasons why a container waits that don't pass by themselves.
+/// Waiting reasons of a container that will not resolve by themselves.
 const FAILURES: [&str; 5] = [
     "CrashLoopBackOff",
     "CreateContainerConfigError",
@@ -40,8 +41,8 @@ pub(super) struct Rollout<'a> {
 }
 
 impl Rollout<'_> {
-    /// Installs the `replacement`, and moves these nodes. Steps that an earlier run has taken
-    /// change nothing.
+    /// Installs the `replacement`, and moves `nodes` to weave. It is safe to repeat steps that an
+    /// earlier run has completed.
     pub(super) fn run(
         &self,
         cluster: &LiveCluster,
@@ -50,7 +51,8 @@ impl Rollout<'_> {
     ) -> Outcome {
         self.install(cluster, replacement)?;
 
-        // This comes first, because a move may fail for lack of the API server.
+        // Look up the rollback commands now, because the API server may be unreachable after a
+        // failed move.
         let way_back = self.way_back()?;
         if let Err(failure) = self.move_nodes(nodes) {
             bail!(
@@ -83,8 +85,8 @@ impl Rollout<'_> {
         self.kubectl
             .run_with_input(&["apply", "--filename=-"], &objects.to_string())?;
 
-        // These pods have weave's image. So each node has downloaded it, and has run it, before
-        // Weave Net is touched.
+        // The rollback pods use weave's image. Waiting for them proves that every node can download
+        // and run it, before Weave Net is touched.
         note("Checking that weave's image runs on all nodes");
         self.restart_failed_rollback_pods()?;
         if let Err(failure) = self.wait_ready(ROLLBACK_DAEMON_SET, &cluster.nodes_with_weave_net())
@@ -106,8 +108,8 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// Deletes the pods that an earlier run has left in a failed state. They would wait minutes
-    /// before they try again.
+    /// Deletes rollback pods that an earlier run has left in a failed state. Otherwise the
+    /// kubelet's backoff would delay their next attempt by minutes.
     fn restart_failed_rollback_pods(&self) -> Outcome {
         self.wait_for_controller(ROLLBACK_DAEMON_SET)?;
 
@@ -137,13 +139,14 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// Waits for each node whose pod of Weave Net is gone or is ending, so that two nodes are never
-    /// cut off at once.
+    /// Waits for weave to become ready on each node whose Weave Net pod is already gone or
+    /// terminating, so that two nodes are never cut off at once.
     fn wait_for_earlier_moves(&self) -> Outcome {
         let mut old_pods = self.pods_of(DAEMON_SET)?;
         old_pods.retain(|pod| pod.spec.needs_migration());
 
-        // A node may be between its two pods, but it has one of the other DaemonSet.
+        // List the nodes by their rollback pods, because a node that is in mid-move may have no
+        // daemon pod.
         let rollback_pods = self.pods_of(ROLLBACK_DAEMON_SET)?;
         let mut nodes: Vec<&str> = rollback_pods
             .iter()
@@ -156,8 +159,8 @@ impl Rollout<'_> {
         self.wait_ready(DAEMON_SET, &nodes)
     }
 
-    /// Deletes a node's pod so that weave's starts while Weave Net still runs. weave waits for the
-    /// daemon to end.
+    /// Deletes a node's Weave Net pod in such a way that weave's pod starts while Weave Net is
+    /// still running. weave then waits for the old daemon to exit.
     fn delete_weave_net_pod(&self, node: &str) -> Outcome {
         let pods = self.pods_of(DAEMON_SET)?;
         let Some(pod) = pods
@@ -168,7 +171,7 @@ impl Rollout<'_> {
         };
 
         // The first request tells the kubelet when to kill the containers. The second removes the
-        // object at once, for which the DaemonSet's controller waits.
+        // Pod object immediately, because the controller won't create the new pod until it is gone.
         let delete = [
             "delete",
             "pod",
@@ -264,7 +267,8 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// Returns whether the DaemonSet exists without which Weave Net cannot return.
+    /// Returns whether the rollback DaemonSet exists, which is required for going back to Weave
+    /// Net.
     pub(super) fn can_go_back(&self) -> Result<bool, Failure> {
         let found: Option<Value> = self.kubectl.get(&["daemonset", ROLLBACK_DAEMON_SET])?;
         Ok(found.is_some())

@@ -81,9 +81,9 @@ impl Datapath {
         self.attach(Hook::Netkit, name, ifindex)
     }
 
-    /// Creates the TCX link of one new port, so that many containers can start at the same time
-    /// without waiting for it. Does nothing if ports were added since the last call: more are
-    /// likely to follow.
+    /// Replaces the clsact filter of one new port with a TCX link. Links are slow to create, so this is
+    /// deferred to let many containers start at once. Does nothing if ports were added since the last
+    /// call, because more are likely to follow.
     ///
     /// # Errors
     /// If the kernel refuses to load or attach a program, for example because the interface is
@@ -131,7 +131,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Makes a port show `substitute` to others in place of the MAC address `chosen`.
+    /// Translates a container's MAC address at its port, so that the rest of the network sees
+    /// `substitute` instead of the user's `chosen` address.
     ///
     /// # Errors
     /// Same as [`Self::add_port`], or if the BPF map cannot be updated.
@@ -148,8 +149,8 @@ impl Datapath {
         self.isolate_port(name, ifindex)
     }
 
-    /// Sets whether a container's interface has a bandwidth limit, whose queues its frames must not
-    /// bypass.
+    /// Sets whether a container's interface has a bandwidth limit. If it has, the fast path must not
+    /// bypass the queues that enforce the limit.
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be read or updated.
@@ -187,8 +188,8 @@ impl Datapath {
     /// # Errors
     /// If one of the BPF maps involved cannot be read or updated.
     pub fn remove_port(&mut self, ifindex: u32) -> Result<(), DatapathError> {
-        // An interface that vanished before its program was attached has only a source, with its
-        // MAC address.
+        // If the interface vanished before its program was attached, it is only listed in the sources.
+        // Its MAC address still has to be removed.
         let is_known = self.ports.contains_key(&ifindex) || self.sources().contains_key(&ifindex);
 
         self.set_source(ifindex, None)?;

@@ -26,7 +26,8 @@ pub fn has_aes_instructions() -> bool {
     }
 }
 
-/// An epoch and its key. The library does not wipe the key; the allocator of the program does.
+/// An epoch and its key. `ring` does not wipe keys, so this one is boxed: the program's allocator
+/// wipes memory when it is freed.
 type EpochKey = (u64, Box<LessSafeKey>);
 
 /// Encrypts or decrypts the packets of one direction.
@@ -38,7 +39,8 @@ pub(crate) struct GcmCipher {
 }
 
 impl GcmCipher {
-    /// Creates the cipher. `sender_outbound`: the sender of the packets has dialled the connection.
+    /// Creates the cipher. `sender_outbound` is true if the peer that sends these packets dialled the
+    /// connection.
     pub(crate) fn new(session: &SessionKey, sender_outbound: bool) -> Self {
         Self {
             session: session.clone(),
@@ -47,8 +49,8 @@ impl GcmCipher {
         }
     }
 
-    /// Encrypts `data` in place, and returns the tag; `None` only for gigabytes of data. Each
-    /// packet number must be used only once.
+    /// Encrypts `data` in place, and returns the tag. Only fails if `data` is gigabytes long. Each packet
+    /// number must be used only once.
     pub(crate) fn seal(&self, number: u64, data: &mut [u8]) -> Option<[u8; TAG_LEN]> {
         let tag = self.with_key(number, |key, nonce| {
             key.seal_in_place_separate_tag(nonce, Aad::empty(), data)
@@ -73,8 +75,8 @@ impl GcmCipher {
         Some(Box::new(LessSafeKey::new(key.into())))
     }
 
-    /// Calls `apply` with key and nonce of a packet. Neither forged nor replayed packets displace
-    /// the latest key.
+    /// Calls `apply` with the key and nonce of a packet. A newly derived key is only cached if `apply`
+    /// succeeds and its epoch is newer, so forged or replayed packets cannot evict the current key.
     fn with_key<T>(
         &self,
         number: u64,
@@ -119,6 +121,7 @@ mod tests {
     fn a_packet_has_the_bytes_of_the_specification() {
         let mut data = *b"weave";
         let tag = cipher(true).seal(0x8000_0000_0080_0001, &mut data).unwrap();
+
         assert_eq!(
             [&tag[..], &data].concat(),
             unhex("4694541123eadd89c6b60768beb3c616feac7c22fa")
@@ -130,9 +133,11 @@ mod tests {
         let sender = cipher(true);
         let receiver = cipher(true);
         let next = 1 << EPOCH_SHIFT;
+
         for number in [0, next, next - 1, 1 << 63, next + 1, u64::MAX] {
             let mut data = [0x5a; 100];
             let tag = sender.seal(number, &mut data).unwrap();
+
             assert_eq!(
                 cipher(false).open(number, &mut data.clone(), &tag),
                 None,
@@ -141,6 +146,7 @@ mod tests {
             for other in [number ^ 1, number ^ next, number ^ 1 << 63] {
                 assert_eq!(receiver.open(other, &mut data.clone(), &tag), None);
             }
+
             assert_eq!(receiver.open(number, &mut data, &tag), Some(()));
             assert_eq!(data, [0x5a; 100]);
         }

@@ -17,7 +17,8 @@ pub(crate) struct SecretboxCipher {
 }
 
 impl SecretboxCipher {
-    /// Creates the cipher. `sender_outbound`: the sender of the packets has dialled the connection.
+    /// Creates the cipher. `sender_outbound` is true if the peer that sends these packets dialled the
+    /// connection.
     pub(crate) fn new(key: &SessionKey, sender_outbound: bool) -> Self {
         Self {
             secretbox: with_wiped_stack(|| Box::new(XSalsa20Poly1305::new(key.as_bytes().into()))),
@@ -80,11 +81,13 @@ mod tests {
                 "94bd61a38401333812788dd1cd2a567bcd3f74dbfea87f64d5e6bc09aa76eb07b34b55cfe4836f1f41a13c787aff679df14a466a",
             ),
         ];
+
         let key = SessionKey::new(key.try_into().unwrap());
         for (sender_outbound, number, expected) in sealed {
             let cipher = SecretboxCipher::new(&key, sender_outbound);
             let mut data = record.clone();
             let tag = cipher.seal(number, &mut data).unwrap();
+
             assert_eq!([&tag, &data[..]].concat(), unhex(expected));
             assert_eq!(cipher.open(number ^ 1, &mut data, &tag), None);
             assert_eq!(cipher.open(number, &mut data, &tag), Some(()));

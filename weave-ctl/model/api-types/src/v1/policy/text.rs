@@ -1,4 +1,5 @@
-//! Output of `weave policy`. Warnings are left out, because they go to standard error.
+//! Text output of the `weave policy` commands, as `Display` implementations of the API's responses.
+//! Warnings are left out, because the command prints them separately to standard error.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -172,7 +173,7 @@ fn write_rules(
 }
 
 impl Side {
-    /// Returns the end and the deciding rule, in one line.
+    /// Returns one line that names this end of the connection and the rule that decided its verdict.
     #[must_use]
     pub fn summary(&self) -> String {
         let line = self.line("");

@@ -20,7 +20,7 @@ pub struct ExistingDockerNetwork {
 }
 
 impl ExistingDockerNetwork {
-    /// Returns why this is not weave's network of the same name; `None` if it is.
+    /// Explains why this Docker network isn't backed by weave, or returns `None` if it is.
     #[must_use]
     pub fn mismatch(&self, plugin: &PluginRecord) -> Option<String> {
         let driver = self.network.driver.as_str();
@@ -39,7 +39,8 @@ impl ExistingDockerNetwork {
         })
     }
 
-    /// Returns Docker's subnet if it isn't that of `network`, as after a partition.
+    /// Returns the Docker network's subnet if it differs from the subnet of `network`, which can happen
+    /// after a network partition.
     #[must_use]
     pub fn other_subnet(&self, network: &NetworkInfo) -> Option<Cidr> {
         let text = self.network.ipam["Config"][0]["Subnet"].as_str()?;
@@ -73,7 +74,8 @@ pub async fn find(
     plugin: &PluginRecord,
     name: &str,
 ) -> Result<Option<ExistingDockerNetwork>, DockerError> {
-    // A request for one network would also take a name such as `db` for the beginning of an ID.
+    // Search the full list. Docker's lookup of a single network also matches ID prefixes, and a name
+    // such as `db` is a valid prefix.
     let all: Vec<ExistingDockerNetwork> = client::get(plugin.engine()?, "/networks").await?;
     Ok(all
         .into_iter()
