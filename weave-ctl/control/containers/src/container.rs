@@ -157,6 +157,11 @@ pub(crate) struct ContainerState {
     /// for containers that were already running when the daemon started.
     pub(crate) blocks_queries: bool,
 
+    /// Whether an attempt to disable the container's restarts has not succeeded yet. Docker refuses
+    /// that while a process is exiting. It then leaves the container stopped, but would start it
+    /// again at the next boot.
+    must_disable_restarts: bool,
+
     pending: RequestedWork,
     update: Option<ActiveUpdate>,
     /// Time at which to inspect the container even if no event arrives.
@@ -177,6 +182,7 @@ impl ContainerState {
             saved,
             run: None,
             blocks_queries: false,
+            must_disable_restarts: false,
             pending: RequestedWork::default(),
             update: None,
             recheck_at: None,
@@ -441,7 +447,9 @@ impl ContainerState {
         });
     }
 
-    fn request(&self, step: UpdateStep, context: &mut TrackerContext<'_>) {
+    fn request(&mut self, step: UpdateStep, context: &mut TrackerContext<'_>) {
+        self.must_disable_restarts |= step == UpdateStep::DisableRestarts;
+
         context.actions.push(TrackerAction::Update {
             container: self.id.clone(),
             step,
@@ -490,6 +498,9 @@ impl ContainerState {
             }
             UpdateOutcome::Stopped => {
                 self.on_found_stopped();
+                if self.must_disable_restarts {
+                    update.plan.push_back(UpdateStep::DisableRestarts);
+                }
                 update.plan.extend(END_OF_RUN);
             }
             UpdateOutcome::Escaping => {
@@ -609,10 +620,13 @@ impl ContainerState {
                 self.save(closed, context);
             }
             UpdateStep::DescribeDnsClient => self.blocks_queries = false,
-            UpdateStep::DisableRestarts => tracing::warn!(
-                container = %self.id,
-                "a sandbox would start without its rules, so Docker no longer restarts it"
-            ),
+            UpdateStep::DisableRestarts => {
+                self.must_disable_restarts = false;
+                tracing::warn!(
+                    container = %self.id,
+                    "a sandbox would start without its rules, so Docker no longer restarts it"
+                );
+            }
             UpdateStep::VerifyFiles { .. } => context.engine.is_verified = true,
             UpdateStep::EndRun => {
                 self.blocks_queries = false;
@@ -622,6 +636,7 @@ impl ContainerState {
                 }
             }
             UpdateStep::Forget => {
+                self.must_disable_restarts = false;
                 self.recheck_at = None;
                 self.save(None, context);
                 self.show_rule_problem(None, context);

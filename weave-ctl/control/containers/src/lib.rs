@@ -44,6 +44,8 @@ mod obstacle;
 mod saved;
 mod start;
 mod tracker;
+#[cfg(test)]
+mod tracker_tests;
 mod update;
 
 pub use action::{CallAnswer, JoinAdmission, RuleProblem, StartRefusal, TrackerAction};
