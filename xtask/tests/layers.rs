@@ -11,12 +11,17 @@ use xtask::shell::{cargo, root, stdout_of};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Layer {
     Model,
+    /// `weave-os`, which only extends the standard library, so that the command line may use it.
+    Os,
     Control,
+    Kernel,
+    Io,
     Dataplane,
     Observe,
     Runtimes,
     Compat,
     Daemon,
+    Cli,
     CommandLine,
 }
 
@@ -53,11 +58,15 @@ impl Package {
         let layer = match group.context("the path is empty")? {
             "model" => Layer::Model,
             "control" => Layer::Control,
+            "kernel" if self.name == "weave-os" => Layer::Os,
+            "kernel" => Layer::Kernel,
+            "io" => Layer::Io,
             "dataplane" => Layer::Dataplane,
             "observe" => Layer::Observe,
             "runtimes" => Layer::Runtimes,
             "compat" => Layer::Compat,
             "daemon" => Layer::Daemon,
+            "cli" => Layer::Cli,
             "Cargo.toml" => Layer::CommandLine,
             _ => bail!(
                 "move {} into one of the groups in docs/architecture.md",
@@ -70,7 +79,9 @@ impl Package {
 
 fn may_import(importer: Layer, imported: Layer) -> bool {
     match (importer, imported) {
-        (Layer::CommandLine, Layer::Dataplane) | (Layer::Runtimes, Layer::Observe) => false,
+        (Layer::Control, Layer::Os) | (Layer::Kernel, Layer::Control) => false,
+        (Layer::CommandLine, Layer::Kernel | Layer::Io | Layer::Dataplane)
+        | (Layer::Runtimes, Layer::Observe) => false,
         _ => imported <= importer,
     }
 }

@@ -76,6 +76,15 @@ impl From<weave_config::Error> for Failure {
     }
 }
 
+impl From<weave_container_net::ContainerError> for Failure {
+    fn from(error: weave_container_net::ContainerError) -> Self {
+        match error {
+            weave_container_net::ContainerError::Net(error) => error.into(),
+            error => Self::error(error),
+        }
+    }
+}
+
 impl From<weave_netlink::NetError> for Failure {
     fn from(error: weave_netlink::NetError) -> Self {
         let for_people = "There is no such interface of weave on this host; 'weave ps' lists them.";

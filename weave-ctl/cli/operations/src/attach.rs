@@ -3,6 +3,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
+use weave_container_net::ContainerError;
 use weave_container_net::hosts_file::StaticHost;
 use weave_endpoints::command::{Attach, Changed, Detach};
 use weave_endpoints::{Error, Options, Wanted};
@@ -63,7 +64,7 @@ pub async fn attach(
     let running = container::find(text, env).await??;
     let nl = Netlink::current().await?;
     if running.opened.ns.id() == nl.ns().id() {
-        return Err(NetError::HostNamespace.into());
+        return Err(ContainerError::HostNamespace.into());
     }
 
     let mut record = running.record().await?;
@@ -167,9 +168,11 @@ pub async fn detach(text: &str, wanted: Vec<Wanted>, env: &Env) -> Result<Vec<Ip
 
     match found.err() {
         _ if !changed.addresses.is_empty() => {}
-        Some(NetError::NoNamespace { .. } | NetError::NoProcess(_)) => note(&format!(
-            "container {text} does not exist, and owns no addresses"
-        )),
+        Some(ContainerError::Net(NetError::NoNamespace { .. }) | ContainerError::NoProcess(_)) => {
+            note(&format!(
+                "container {text} does not exist, and owns no addresses"
+            ))
+        }
         Some(error) => return Err(error.into()),
         None => {}
     }

@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 
 use weave_api_types::v1::ErrorCode;
 use weave_client::client::DaemonClient;
+use weave_container_net::ContainerError;
 use weave_container_net::container::{self, Container};
 use weave_docker::DockerContainer;
 use weave_endpoints::command::{Find, Target};
 use weave_endpoints::{Error, Record};
-use weave_netlink::NetError;
 use weave_policy::sandbox;
 
 use super::podman;
@@ -27,7 +27,7 @@ pub(super) struct ResolvedContainer {
 
 impl ResolvedContainer {
     /// Opens the namespace of the Docker container that the user has called `text`.
-    fn of_docker(found: DockerContainer, text: &str) -> Result<Self, NetError> {
+    fn of_docker(found: DockerContainer, text: &str) -> Result<Self, ContainerError> {
         Ok(Self {
             opened: found.open(text)?,
             docker: Some(found),
@@ -99,7 +99,7 @@ fn named(text: &str) -> Target {
 
 /// Converts the result of [`find`] into the target of a request to the daemon.
 pub(super) async fn target(
-    found: &Result<ResolvedContainer, NetError>,
+    found: &Result<ResolvedContainer, ContainerError>,
     text: &str,
 ) -> Result<Target, Error> {
     match found {
@@ -115,7 +115,7 @@ pub(super) async fn target(
 pub(super) async fn find(
     text: &str,
     env: &Env,
-) -> Result<Result<ResolvedContainer, NetError>, Failure> {
+) -> Result<Result<ResolvedContainer, ContainerError>, Failure> {
     if let Some(opened) = container::resolve(text) {
         return Ok(opened.map(|opened| ResolvedContainer {
             opened,

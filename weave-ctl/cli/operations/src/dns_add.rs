@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use weave_container_net::ContainerError;
 use weave_container_net::container::netns_id_text;
 use weave_endpoints::command::Name;
-use weave_netlink::NetError;
 
 use super::names::{self, OwnerDnsNames};
 use super::{Env, Failure, Outcome, container, need_root, note};
@@ -26,13 +26,13 @@ pub struct NameArgs<'a> {
 
 /// Converts a failure to find a container into the message and exit status that scripts expect
 /// (cli.md 1.2).
-fn container_error(text: &str, error: NetError) -> Failure {
+fn container_error(text: &str, error: ContainerError) -> Failure {
     match error {
-        NetError::Inspect { .. } => Failure::error(weave_client::output::wording(
+        ContainerError::Inspect { .. } => Failure::error(weave_client::output::wording(
             format!("{text} container is not present. Have you launched it?"),
             format!("Docker has no container {text} on this host."),
         )),
-        NetError::NotRunning(_) | NetError::Died(_) => {
+        ContainerError::NotRunning(_) | ContainerError::Died(_) => {
             Failure::new(2, format!("{text} container is not running."))
         }
         other => other.into(),

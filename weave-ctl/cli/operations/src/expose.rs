@@ -159,11 +159,12 @@ pub async fn hide(wanted: Vec<Wanted>, env: &Env) -> Result<Vec<IpNetwork>, Fail
     let client = env.client();
 
     // The report is only needed for better messages, so continue without it if it fails.
-    let before = client.report().await.unwrap_or_default();
+    let before = client.report().await.ok();
     for address in &wanted {
         // An address that the host already has is not validated, because Weave Net may have
         // accepted one that weave would refuse.
         if let Wanted::Exact(cidr) = address
+            && let Some(before) = &before
             && !before
                 .host_addresses
                 .iter()
@@ -193,6 +194,7 @@ pub async fn hide(wanted: Vec<Wanted>, env: &Env) -> Result<Vec<IpNetwork>, Fail
         note("WARNING: this host has no address there: see 'weave status'.");
     }
 
+    let before = before.unwrap_or_default();
     let left = client.report().await.unwrap_or_default().host_addresses;
     for removed in before
         .host_addresses

@@ -10,7 +10,6 @@ use weave_endpoints::{Record, Runtime};
 use weave_firewall::expose;
 use weave_firewall::expose::OWNER as EXPOSE;
 use weave_host_net::bandwidth::BandwidthLimits;
-use weave_host_net::identity::PortIdentity;
 use weave_host_net::weave_link::WeaveLink;
 use weave_netlink::link::Link;
 use weave_netlink::{Mac, NetError, Netlink, mac_text};

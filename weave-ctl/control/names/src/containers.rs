@@ -5,17 +5,14 @@
 //! resolver uses it to find out which container has sent a query, and therefore which names that
 //! container may see.
 
-#![expect(
-    clippy::disallowed_methods,
-    reason = "the DNS server compares these times with the real clock"
-)]
-
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use weave_mesh::reconcile::hash;
+use weave_types::Now;
 
+use crate::clock::ZoneClock;
 use crate::entry::NameScope;
 use crate::former::FormerNames;
 use crate::resolve::{spells, splits};
@@ -110,7 +107,8 @@ pub struct Containers {
     pub(crate) former_names: FormerNames,
     /// Interfaces whose names are not registered yet, each with an address and the time of its
     /// creation.
-    undescribed: HashMap<u64, (IpAddr, Instant)>,
+    undescribed: HashMap<u64, (IpAddr, Now)>,
+    pub(crate) clock: ZoneClock,
 }
 
 fn lower_wire(name: &str) -> Option<Box<[u8]>> {
@@ -165,7 +163,8 @@ impl Containers {
             }
             for (name, _) in old.names() {
                 unlist(&mut self.by_name, &name, |(other, _)| *other == key);
-                self.former_names.insert(&old.scope, &name);
+                self.former_names
+                    .insert(self.clock.now(), &old.scope, &name);
             }
             unlist(&mut self.by_id, &old.id, |other| *other == key);
         }
@@ -278,7 +277,7 @@ impl Containers {
     /// interface is removed.
     pub fn await_description(&mut self, key: &str, address: IpAddr) {
         self.undescribed
-            .insert(hash(key.as_bytes()), (address, Instant::now()));
+            .insert(hash(key.as_bytes()), (address, self.clock.now()));
     }
 
     /// Notes that the interface with this key has its names.
@@ -290,7 +289,7 @@ impl Containers {
     pub(crate) fn undescribed(&self) -> impl Iterator<Item = IpAddr> {
         self.undescribed
             .values()
-            .filter(|(_, since)| since.elapsed() < DESCRIPTION_TIMEOUT)
+            .filter(|(_, since)| self.clock.now().saturating_sub(*since) < DESCRIPTION_TIMEOUT)
             .map(|(address, _)| *address)
     }
 

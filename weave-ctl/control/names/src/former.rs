@@ -4,13 +4,10 @@
 //! must not reach another project's container that has the same name on a shared network
 //! (control.md 2.9).
 
-#![expect(
-    clippy::disallowed_methods,
-    reason = "the DNS server compares these times with the real clock"
-)]
-
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use weave_types::Now;
 
 use crate::entry::NameScope;
 
@@ -24,20 +21,20 @@ const MAX_NAMES: usize = 256;
 
 /// Time at which a project has lost each name. Names are in wire format and in lower case, with
 /// their final zero.
-type LossTimes = BTreeMap<Box<[u8]>, Instant>;
+type LossTimes = BTreeMap<Box<[u8]>, Now>;
 
 /// Former names of all projects.
 #[derive(Debug, Default)]
 pub(crate) struct FormerNames(BTreeMap<NameScope, LossTimes>);
 
 impl FormerNames {
-    pub(crate) fn insert(&mut self, scope: &NameScope, name: &[u8]) {
+    pub(crate) fn insert(&mut self, now: Now, scope: &NameScope, name: &[u8]) {
         if !self.0.contains_key(scope) && self.0.len() >= MAX_SCOPES {
             self.remove_oldest_scope();
         }
 
         let names = self.0.entry(scope.clone()).or_default();
-        names.insert(name.into(), Instant::now());
+        names.insert(name.into(), now);
 
         if names.len() > MAX_NAMES
             && let Some(oldest) = names.values().min().copied()
@@ -46,10 +43,10 @@ impl FormerNames {
         }
     }
 
-    pub(crate) fn contains(&self, scope: &NameScope, name: &[u8]) -> bool {
+    pub(crate) fn contains(&self, now: Now, scope: &NameScope, name: &[u8]) -> bool {
         let lost = self.0.get(scope).and_then(|names| names.get(name));
 
-        lost.is_some_and(|lost| lost.elapsed() < LIFETIME)
+        lost.is_some_and(|lost| now.saturating_sub(*lost) < LIFETIME)
     }
 
     fn remove_oldest_scope(&mut self) {

@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 pub mod authority;
+pub mod clock;
 pub mod containers;
 pub mod entry;
 mod former;

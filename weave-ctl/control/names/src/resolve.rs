@@ -233,13 +233,14 @@ impl<'a> ZoneSearch<'a> {
     /// host.
     fn was_in_project(&self, head: &[u8], scope: &NameScope) -> bool {
         let zone = self.zone;
+        let now = zone.containers.clock.now();
 
         zone.former_names
-            .contains(scope, &[head, self.wanted.domain].concat())
+            .contains(now, scope, &[head, self.wanted.domain].concat())
             || zone
                 .containers
                 .former_names
-                .contains(scope, &[head, &[0]].concat())
+                .contains(now, scope, &[head, &[0]].concat())
     }
 
     fn yields_to_outside(&self, answer: &ZoneAnswer) -> bool {

@@ -319,6 +319,18 @@ fn unready_replicas_are_answered_only_without_ready_ones() {
 }
 
 #[test]
+fn the_wait_for_a_neighbour_that_never_gets_names_ends() {
+    let mut zone = zone();
+    zone.containers.await_description("port", ip("1.30"));
+
+    zone.containers.clock = crate::clock::ZoneClock(|| weave_types::Now::from_secs(19));
+    assert_eq!(ask(&zone, "both", "new"), "Undecided");
+
+    zone.containers.clock = crate::clock::ZoneClock(|| weave_types::Now::from_secs(20));
+    assert_eq!(ask(&zone, "both", "new"), "Missing");
+}
+
+#[test]
 fn a_missing_name_waits_for_a_starting_neighbour() {
     let mut zone = zone();
     zone.containers.await_description("port", ip("1.30"));

@@ -15,6 +15,7 @@ use weave_types::hostname::strip_domain;
 use weave_types::name::PeerName;
 use weave_types::network::Networks;
 
+use crate::clock::ZoneClock;
 use crate::containers::Containers;
 use crate::entry::{EntryTags, NameScope};
 use crate::former::FormerNames;
@@ -131,7 +132,8 @@ impl Zone {
 
         for old in self.names.get(&name).into_iter().flatten() {
             if answers.iter().all(|new| new.scope != old.scope) {
-                self.former_names.insert(&old.scope, &name);
+                self.former_names
+                    .insert(self.containers.clock.now(), &old.scope, &name);
             }
         }
 
@@ -178,6 +180,14 @@ impl Zone {
 pub struct SharedZone(Arc<RwLock<Zone>>);
 
 impl SharedZone {
+    /// Creates an empty zone whose waits and reservations expire by this clock.
+    #[must_use]
+    pub fn new(clock: ZoneClock) -> Self {
+        let mut zone = Zone::default();
+        zone.containers.clock = clock;
+        Self(Arc::new(RwLock::new(zone)))
+    }
+
     /// Locks the zone for reading.
     pub fn read(&self) -> RwLockReadGuard<'_, Zone> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)

@@ -12,7 +12,7 @@
 //!
 //! A message of IGMP or MLD only tells the daemon which interface to look at
 //! (`weave-ctl/dataplane/reconciler/src/multicast.rs`). Its groups are read from the kernel, in the
-//! container's network namespace (`weave-ctl/kernel/linux/src/listeners.rs`). A starting daemon
+//! container's network namespace (`weave-ctl/kernel/container-net/src/listeners.rs`). A starting daemon
 //! therefore knows all listeners without asking, and there are no queries, timers or suppressed
 //! reports that could lose one. The bridge's own snooping stays off: it would depend on a querier
 //! that any container can replace.

@@ -32,7 +32,7 @@
 //! has created. Each container has its own tables (`weave-ebpf/src/policy/table.rs`).
 //!
 //! **The host's packets** are marked at their origin, by a rule in the output hook
-//! (`weave-ctl/kernel/linux/src/gateway.rs`). Only marked packets pass without an ingress rule.
+//! (`weave-ctl/kernel/firewall/src/gateway.rs`). Only marked packets pass without an ingress rule.
 //! Connections that the host translates or masquerades are checked in nftables, using the real
 //! endpoints from connection tracking (`weave-ctl/control/policy/src/netfilter.rs`). The service
 //! relay checks its clients itself.

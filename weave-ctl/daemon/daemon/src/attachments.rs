@@ -43,7 +43,7 @@ async fn list(
         };
         let listed = timeout(
             TIMEOUT,
-            weave_docker::plugin::stopped::list(docker, &data_dir),
+            weave_docker::plugin::stopped::list(&docker, &data_dir),
         )
         .await;
         listed.ok().and_then(Result::ok).unwrap_or_default()
@@ -52,8 +52,8 @@ async fn list(
     let (records, stopped, paused, unhealthy) = tokio::join!(
         records,
         stopped,
-        ids_matching(&docker, &wanted, "status", "paused"),
-        ids_matching(&docker, &wanted, "health", "unhealthy")
+        ids_matching(docker.as_ref(), &wanted, "status", "paused"),
+        ids_matching(docker.as_ref(), &wanted, "health", "unhealthy")
     );
 
     let mut records = records.unwrap_or_default();
@@ -72,14 +72,14 @@ async fn list(
 /// Returns the IDs of Docker's containers that match a filter. The list is empty if the query does
 /// not ask for states, or if Docker does not answer in time.
 async fn ids_matching(
-    docker: &str,
+    docker: Option<&EngineUrl>,
     wanted: &Wanted,
     key: &'static str,
     value: &'static str,
 ) -> Vec<String> {
-    if !wanted.states || docker.is_empty() {
+    let Some(docker) = docker.filter(|_| wanted.states) else {
         return Vec::new();
-    }
+    };
 
     let ids = timeout(
         TIMEOUT,

@@ -16,7 +16,6 @@ use weave_firewall::service::rules::{self, Frontend, PortForward};
 use weave_firewall::service::{self, Protocol, Service, ServiceDirection};
 use weave_host_net::ipv6;
 use weave_host_net::weave_link::WeaveLink;
-use weave_host_net::weave_link::WeaveLink;
 use weave_netlink::link::Link;
 use weave_netlink::{NetError, Netlink, underlay};
 use weave_node_handle::NodeHandle;

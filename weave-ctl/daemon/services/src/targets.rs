@@ -12,11 +12,10 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use weave_container_net::{container, ps};
+use weave_container_net::{ContainerError, container, ps};
 use weave_endpoints::Endpoints;
 use weave_firewall::service::{Protocol, Service, ServiceDirection, ServiceTarget};
 use weave_names::zone::{AmbiguousName, ZoneAnswer};
-use weave_netlink::NetError;
 use weave_node_handle::NodeHandle;
 use weave_reconciler::HostHandle;
 use weave_types::hostname::strip_domain;
@@ -260,7 +259,7 @@ impl TargetResolver {
         }
     }
 
-    async fn lookup_container(&self, name: &str) -> Result<Vec<IpAddr>, NetError> {
+    async fn lookup_container(&self, name: &str) -> Result<Vec<IpAddr>, ContainerError> {
         let Some(found) = container::resolve(name).transpose()? else {
             return Ok(self.endpoints.addresses_of(name));
         };

@@ -28,7 +28,7 @@
 //!   and without Docker at 127.0.0.1. If another program uses port 53 of an address, the daemon
 //!   leaves out this address and logs the reason. A host with a host key binds port 6753 instead,
 //!   and stateless firewall rules redirect the queries there
-//!   (`weave-ctl/kernel/linux/src/firewall/dns_redirect.rs`).
+//!   (`weave-ctl/kernel/firewall/src/dns_redirect.rs`).
 //! - **Upstream servers.** They are asked in their order (`upstream.rs`). Identical queries share
 //!   one answer. Each query is forwarded unchanged with a new ID, from a port that is used for at
 //!   most a second. The answer must match server, ID and question. Answers are cached for their TTL

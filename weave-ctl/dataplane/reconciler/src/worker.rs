@@ -354,7 +354,7 @@ impl Worker {
     async fn admit_port(
         &mut self,
         port: &Link,
-        answer: oneshot::Sender<Result<PortHold, DatapathError>>,
+        answer: oneshot::Sender<Result<PortDownGuard, DatapathError>>,
     ) -> anyhow::Result<()> {
         let host = &self.host;
         let admitted = self.ports.admit(host, &mut self.overlays, port).await;

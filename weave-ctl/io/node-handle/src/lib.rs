@@ -5,10 +5,12 @@
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, MutexGuard, mpsc, oneshot, watch};
+use weave_names::clock::ZoneClock;
 use weave_names::zone::SharedZone;
 use weave_node::names::ZoneUpdate;
 use weave_node::{NodeInput, NodeRequest, Reply, RequestError, RequestId};
@@ -57,17 +59,26 @@ pub struct NodeInbox {
 }
 
 /// The DNS zone, together with a channel that notifies subscribers when the zone changes.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 struct WatchedZone {
     answers: SharedZone,
     changes: watch::Sender<()>,
+}
+
+/// Returns the time since the first call.
+fn monotonic_time() -> Duration {
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    START.elapsed()
 }
 
 /// Creates a queue.
 #[must_use]
 pub fn channel() -> (NodeHandle, NodeInbox) {
     let (sender, queue) = mpsc::channel(CAPACITY);
-    let zone = WatchedZone::default();
+    let zone = WatchedZone {
+        answers: SharedZone::new(ZoneClock(monotonic_time)),
+        changes: watch::Sender::default(),
+    };
     let networks = watch::Sender::default();
     let (unicasts, unicast_receiver) = mpsc::channel(MAX_UNICASTS);
 

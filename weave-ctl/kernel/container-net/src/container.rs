@@ -7,6 +7,8 @@ use std::path::Path;
 use sha2::{Digest, Sha256};
 use weave_host_net::bridge::HOST_END;
 use weave_netlink::netns::{NAME_DIRS, NetnsId, path_of_pid};
+
+use crate::ContainerError;
 use weave_netlink::{NetError, Netns};
 
 use crate::namespaces;
@@ -110,7 +112,7 @@ impl Container {
 ///
 /// # Errors
 /// If the text has one of these prefixes, but names no accessible namespace or process.
-pub fn resolve(text: &str) -> Option<Result<Container, NetError>> {
+pub fn resolve(text: &str) -> Option<Result<Container, ContainerError>> {
     if let Some(name) = text.strip_prefix("netns:") {
         return Some(from_netns(text, name));
     }
@@ -121,10 +123,10 @@ pub fn resolve(text: &str) -> Option<Result<Container, NetError>> {
 ///
 /// # Errors
 /// If the process has ended, or if that process ID belongs to another process on this host.
-pub fn from_engine(display: &str, id: String, pid: u32) -> Result<Container, NetError> {
+pub fn from_engine(display: &str, id: String, pid: u32) -> Result<Container, ContainerError> {
     let ns = Netns::of_pid(pid).map_err(|error| match &error {
-        NetError::NoNamespace { source, .. } if is_exhausted(source.raw_os_error()) => error,
-        _ => NetError::Died(display.to_owned()),
+        NetError::NoNamespace { source, .. } if is_exhausted(source.raw_os_error()) => error.into(),
+        _ => ContainerError::Died(display.to_owned()),
     })?;
     let container = Container {
         display: display.chars().take(12).collect(),
@@ -135,7 +137,7 @@ pub fn from_engine(display: &str, id: String, pid: u32) -> Result<Container, Net
     if namespaces::belongs_to(pid, &container.id) {
         return Ok(container);
     }
-    Err(NetError::OtherHost {
+    Err(ContainerError::OtherHost {
         name: display.to_owned(),
         pid,
     })
@@ -146,7 +148,7 @@ fn is_exhausted(code: Option<i32>) -> bool {
     matches!(code, Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
 }
 
-fn from_netns(text: &str, name: &str) -> Result<Container, NetError> {
+fn from_netns(text: &str, name: &str) -> Result<Container, ContainerError> {
     let ns = if name.starts_with('/') {
         Netns::open(Path::new(name))?
     } else {
@@ -173,8 +175,8 @@ pub fn netns_id_text(name: &str) -> String {
     format!("netns:{}", short.unwrap_or(name))
 }
 
-fn from_pid(pid: &str) -> Result<Container, NetError> {
-    let missing = || NetError::NoProcess(pid.to_owned());
+fn from_pid(pid: &str) -> Result<Container, ContainerError> {
+    let missing = || ContainerError::NoProcess(pid.to_owned());
     let number: u32 = pid.parse().map_err(|_| missing())?;
     let ns = Netns::of_pid(number).map_err(|_| missing())?;
 

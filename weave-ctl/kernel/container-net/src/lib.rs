@@ -12,6 +12,7 @@ mod container_file;
 pub mod container_guard;
 pub mod detach;
 pub mod docker_veth;
+mod error;
 pub mod former_addresses;
 pub mod gwbridge;
 pub mod hosts_file;
@@ -23,3 +24,5 @@ pub mod range_change;
 pub mod reply_route;
 pub mod resolv_conf;
 pub mod secondary;
+
+pub use error::ContainerError;

@@ -1,8 +1,8 @@
-//! Error type of this crate. Messages name the device and, where possible, the remedy.
+//! Error type of all crates that configure the network. Messages name the device and, where possible, the remedy.
 
 use std::io;
 
-/// Failure of an operation on links, addresses, routes, namespaces or containers.
+/// Failure of an operation on links, addresses, routes, firewall rules or namespaces.
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
     /// The kernel or a program refused an operation.
@@ -72,11 +72,6 @@ pub enum NetError {
         /// Name of the VXLAN device.
         name: String,
     },
-    /// The container uses the network namespace of the host (cli.md 4.8).
-    #[error(
-        "Container is running in the host network namespace, and therefore cannot be\nconnected to weave - perhaps the container was started with --net=host"
-    )]
-    HostNamespace,
     /// The network namespace does not exist, or the file is not one.
     #[error("no network namespace at {path}: {source}")]
     NoNamespace {
@@ -84,44 +79,6 @@ pub enum NetError {
         path: String,
         /// Cause.
         source: io::Error,
-    },
-    /// No process has this ID.
-    #[error("no process {0}: nothing to attach")]
-    NoProcess(String),
-    /// Docker does not know the container, or the request failed (cli.md 4.8).
-    #[error("unable to inspect container {name}: {reason}")]
-    Inspect {
-        /// Container name as given by the user.
-        name: String,
-        /// Error message of Docker.
-        reason: String,
-    },
-    /// The container exists but does not run (cli.md 4.8).
-    #[error("container {0} not running")]
-    NotRunning(String),
-    /// The container ended during the operation (cli.md 4.8).
-    #[error("Container {0} died")]
-    Died(String),
-    /// The process ID reported by Docker belongs to another process on this host.
-    #[error(
-        "container {name} is not on this host: process {pid} is not its own here; run weave on Docker's host, in its \
-         PID namespace (docker run --pid=host)"
-    )]
-    OtherHost {
-        /// Container name as given by the user.
-        name: String,
-        /// Process ID reported by Docker.
-        pid: u32,
-    },
-    /// The Docker daemon cannot be reached.
-    #[error(
-        "cannot reach Docker at {host}: {reason}; without Docker, name the container as netns:NAME, netns:/path or pid:N"
-    )]
-    NoDocker {
-        /// Address of the Docker daemon.
-        host: String,
-        /// Cause.
-        reason: String,
     },
     /// A network overlaps a route of the host (control.md 7.5).
     #[error("Network {network} overlaps with existing route {route} on host")]
@@ -188,6 +145,9 @@ impl NetError {
     }
 
     /// Combines errors: `Ok` for none, the error itself for one, [`NetError::Several`] otherwise.
+    ///
+    /// # Errors
+    /// Unless `errors` is empty.
     pub fn all(mut errors: Vec<Self>) -> Result<(), Self> {
         match errors.len() {
             0 => Ok(()),

@@ -2,13 +2,13 @@
 //! its interface (cli.md 4.8), the labels and limits of its port, and its names and links for
 //! WeaveDNS.
 
+use weave_container_net::ContainerError;
 use weave_container_net::container::{self, Container};
 use weave_container_net::resolv_conf;
 use weave_endpoints::{ContainerFiles, Error, Record, Runtime};
 use weave_host_net::weave_link::WeaveLink;
 use weave_names::containers;
 use weave_names::search::SearchList;
-use weave_netlink::NetError;
 use weave_policy::workload::COMPOSE_SERVICE;
 
 use crate::DockerContainer;
@@ -61,10 +61,10 @@ impl DockerContainer {
     ///
     /// # Errors
     /// Fails if the container does not run, or runs on another host.
-    pub fn open(&self, text: &str) -> Result<Container, NetError> {
+    pub fn open(&self, text: &str) -> Result<Container, ContainerError> {
         match self.pid {
             Some(pid) if self.running => container::from_engine(text, self.id.to_string(), pid),
-            _ => Err(NetError::NotRunning(text.to_owned())),
+            _ => Err(ContainerError::NotRunning(text.to_owned())),
         }
     }
 

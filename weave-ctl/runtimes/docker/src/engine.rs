@@ -62,7 +62,7 @@ impl From<NoEngine> for TransportError {
     }
 }
 
-impl From<NoEngine> for weave_netlink::NetError {
+impl From<NoEngine> for weave_container_net::ContainerError {
     fn from(error: NoEngine) -> Self {
         Self::NoDocker {
             host: String::new(),

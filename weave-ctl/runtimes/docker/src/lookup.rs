@@ -9,8 +9,8 @@ use std::time::Duration;
 use hyper::Method;
 use serde::Deserialize;
 use serde_json::Value;
+use weave_container_net::ContainerError;
 use weave_containers::{ContainerId, ContainerList};
-use weave_netlink::NetError;
 
 use super::client::{self, DockerError, default_host};
 use super::image::{BoundedImageConfig, ImageResponse};
@@ -53,9 +53,9 @@ impl ContainerSummary {
 /// Inspects a container by name, ID or beginning of its ID, at `DOCKER_HOST` or the default socket.
 ///
 /// # Errors
-/// [`NetError::Inspect`] if there is no such container, or the engine refuses;
-/// [`NetError::NoDocker`] if it is unreachable.
-pub async fn resolve(name_or_id: &str) -> Result<DockerContainer, NetError> {
+/// [`ContainerError::Inspect`] if there is no such container, or the engine refuses;
+/// [`ContainerError::NoDocker`] if it is unreachable.
+pub async fn resolve(name_or_id: &str) -> Result<DockerContainer, ContainerError> {
     resolve_at(&default_host(), name_or_id).await
 }
 
@@ -128,13 +128,16 @@ pub async fn container_state(host: &EngineUrl, name_or_id: &str) -> ContainerSta
 
 /// Kills a container through the engine, after which Docker's restart policy does not start the
 /// container again.
-pub(crate) async fn kill(host: &EngineUrl, id: &ContainerId) -> Result<(), NetError> {
+pub(crate) async fn kill(host: &EngineUrl, id: &ContainerId) -> Result<(), ContainerError> {
     let killed = client::send(host, Method::POST, &format!("/containers/{id}/kill"), None).await;
     killed.map_err(|failure| inspect_error(host, id.as_str(), failure))
 }
 
 /// Sets the restart policy of a container to `no`.
-pub(crate) async fn disable_restarts(host: &EngineUrl, id: &ContainerId) -> Result<(), NetError> {
+pub(crate) async fn disable_restarts(
+    host: &EngineUrl,
+    id: &ContainerId,
+) -> Result<(), ContainerError> {
     const ATTEMPTS: usize = 40;
     const INTERVAL: Duration = Duration::from_millis(250);
 
@@ -207,7 +210,7 @@ pub(crate) async fn inspect_alone(
 }
 
 /// Inspects a container at the engine `host`.
-async fn resolve_at(host: &EngineUrl, name_or_id: &str) -> Result<DockerContainer, NetError> {
+async fn resolve_at(host: &EngineUrl, name_or_id: &str) -> Result<DockerContainer, ContainerError> {
     let found = inspect(host, name_or_id).await;
     found.map_err(|failure| inspect_error(host, name_or_id, failure))
 }
@@ -215,11 +218,11 @@ async fn resolve_at(host: &EngineUrl, name_or_id: &str) -> Result<DockerContaine
 /// Inspects a container at the engine `host`. Returns `None` if there is no such container.
 ///
 /// # Errors
-/// [`NetError::Inspect`] if the engine refuses; [`NetError::NoDocker`] if it is unreachable.
+/// [`ContainerError::Inspect`] if the engine refuses; [`ContainerError::NoDocker`] if it is unreachable.
 pub async fn find_at(
     host: &EngineUrl,
     name_or_id: &str,
-) -> Result<Option<DockerContainer>, NetError> {
+) -> Result<Option<DockerContainer>, ContainerError> {
     match inspect(host, name_or_id).await {
         Ok(found) => Ok(Some(found)),
         Err(DockerError::NotFound(_)) => Ok(None),
@@ -227,13 +230,13 @@ pub async fn find_at(
     }
 }
 
-fn inspect_error(host: &EngineUrl, name_or_id: &str, failure: DockerError) -> NetError {
+fn inspect_error(host: &EngineUrl, name_or_id: &str, failure: DockerError) -> ContainerError {
     match failure {
-        DockerError::NotFound(reason) | DockerError::Refused(reason) => NetError::Inspect {
+        DockerError::NotFound(reason) | DockerError::Refused(reason) => ContainerError::Inspect {
             name: name_or_id.to_owned(),
             reason,
         },
-        DockerError::Unreachable(error) => NetError::NoDocker {
+        DockerError::Unreachable(error) => ContainerError::NoDocker {
             host: host.to_string(),
             reason: error.to_string(),
         },

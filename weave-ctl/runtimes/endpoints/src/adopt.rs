@@ -295,7 +295,7 @@ impl EndpointsState {
 
     /// Sets the record's owner to the one that the allocator lists for its addresses, and marks those
     /// addresses as allocated.
-    fn identify_owner(&self, record: &mut Record, port: &Link, owners: &[(String, Vec<Cidr>)]) {
+    fn identify_owner(&self, record: &mut Record, port: &Link, owners: &[(OwnerId, Vec<Cidr>)]) {
         let own: Vec<_> = ipv4(&record.networks()).map(|cidr| cidr.addr).collect();
 
         // Several owners match if the container has configured a neighbour's address. Prefer the owner

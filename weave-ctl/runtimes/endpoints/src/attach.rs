@@ -18,6 +18,7 @@ use tokio::sync::oneshot;
 use tracing::Instrument as _;
 use utoipa::ToSchema;
 use weave_api_types::v1::schema;
+use weave_container_net::ContainerError;
 use weave_container_net::attach::{AttachRequest, attach, reconfigure};
 use weave_container_net::docker_veth;
 use weave_container_net::{former_addresses, hosts_file, plugin_pair};
@@ -267,7 +268,7 @@ impl AttachTransaction {
         };
 
         if ns.as_ref().is_some_and(|ns| ns.id() == state.nl.ns().id()) {
-            return Err(NetError::HostNamespace.into());
+            return Err(ContainerError::HostNamespace.into());
         }
         if before.is_none() && locked(&state.records).len() >= MAX_RECORDS {
             return Err(Error::Full);

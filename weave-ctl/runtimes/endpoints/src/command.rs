@@ -17,6 +17,7 @@ use weave_netlink::NetError;
 use weave_node_handle::IfRemoved;
 use weave_policy::workload::Labels;
 use weave_types::address::{Cidr, IpNetwork};
+use weave_types::owner::OwnerId;
 use weave_types::sources;
 
 use crate::record::{EndpointContainer, is_runtime_id};
@@ -527,11 +528,11 @@ impl Endpoints {
     }
 
     /// Returns the allocator's owner for a container that has no record. `name` is either `netns:NAME` or
-    /// a prefix of the container's ID. Returns an empty string if nothing matches.
-    async fn owner_named(&self, name: &str) -> Result<String, Error> {
+    /// a prefix of the container's ID. Returns an empty ID if nothing matches.
+    async fn owner_named(&self, name: &str) -> Result<OwnerId, Error> {
         let owners = self.control().owners().await?;
         if name.starts_with("netns:") {
-            return Ok(name.to_owned());
+            return Ok(name.into());
         }
 
         Ok(owners

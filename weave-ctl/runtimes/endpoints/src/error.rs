@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use weave_api_types::v1::{self, ErrorCode};
+use weave_container_net::ContainerError;
 use weave_host_net::bandwidth::InvalidLimit;
 use weave_netlink::NetError;
 use weave_types::ipv6_range::ImpliedAddress;
@@ -14,9 +15,12 @@ use weave_node::RequestError;
 /// Failed request about a container's interface.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The kernel has refused, or the container has ended.
+    /// The kernel has refused.
     #[error(transparent)]
     Net(#[from] NetError),
+    /// The container has ended, or cannot be found.
+    #[error(transparent)]
+    Container(ContainerError),
     /// The allocator, network policy or the disk has refused.
     #[error(transparent)]
     Control(#[from] RequestError),
@@ -117,6 +121,16 @@ pub enum Error {
     /// The disk fails, so that addresses could not be released.
     #[error("the daemon cannot save changes now: {0}")]
     CannotSave(RequestError),
+}
+
+/// Keeps errors of the kernel in [`Error::Net`], so that callers need to match only one variant.
+impl From<ContainerError> for Error {
+    fn from(error: ContainerError) -> Self {
+        match error {
+            ContainerError::Net(error) => Self::Net(error),
+            error => Self::Container(error),
+        }
+    }
 }
 
 impl From<Error> for v1::Error {

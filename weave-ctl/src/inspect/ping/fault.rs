@@ -27,7 +27,7 @@ pub(super) enum PingFaultCause {
     NothingListens,
     Refused,
     ForgedSource,
-    MtuLimitedPath,
+    MtuLimited,
     NoAnswer,
 }
 

@@ -521,7 +521,7 @@ impl<'a> ConnectionTrace<'a> {
                     "small packets arrive, but those of {bytes} bytes are lost: the path MTU between the hosts is lower than weave has measured"
                 );
                 let run = "try again in half a minute, when weave has measured the path; if it stays, lower the MTU with 'weave options set --mtu'";
-                Err(PingFault::new(PingFaultCause::MtuLimitedPath, what, [run]))
+                Err(PingFault::new(PingFaultCause::MtuLimited, what, [run]))
             }
             _ => Ok("not tried, because it does not answer ICMP".to_owned()),
         }

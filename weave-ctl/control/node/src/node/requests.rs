@@ -17,6 +17,7 @@ use weave_names::names::NameFilter;
 use weave_networks::{check_allocation, check_claim};
 use weave_types::address::{Address, Cidr};
 use weave_types::connection::ConnectionError;
+use weave_types::owner::OwnerId;
 
 use super::{Node, NodeStage};
 use crate::addresses::{AnswerTiming, HostAllocator};

@@ -36,6 +36,7 @@ pub(super) type Identity = Option<Workload>;
 /// History of one address.
 #[derive(Default, Serialize, Deserialize)]
 struct OwnerHistoryEntry {
+    #[serde(rename = "holders")]
     owners: Vec<Identity>,
     /// Instance number of the latest local container with this address.
     instance: Option<u64>,

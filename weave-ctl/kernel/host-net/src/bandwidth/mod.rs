@@ -14,7 +14,7 @@
 //! # Limits and the fast path
 //!
 //! Bandwidth limits are token buckets of the kernel
-//! (`weave-ctl/kernel/linux/src/bandwidth/mod.rs`). The BPF programs check the frames of a
+//! (`weave-ctl/kernel/host-net/src/bandwidth/mod.rs`). The BPF programs check the frames of a
 //! limited port as usual, but leave them to the bridge, because a redirection would bypass the
 //! queues. The mark for this is in the entry of the MAC address, so other containers need no
 //! additional lookup.

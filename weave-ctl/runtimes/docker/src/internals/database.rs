@@ -62,7 +62,7 @@ struct SavedEndpoint {
 
 /// The container that owns a sandbox.
 struct SandboxOwner {
-    id: String,
+    id: ContainerId,
     /// Path of the container's network namespace.
     netns_path: String,
 }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use weave_container_net::ContainerError;
 use weave_container_net::container::Container;
 use weave_container_net::container_guard::{self, ContainerGuard};
 use weave_container_net::docker_veth;
@@ -52,9 +53,15 @@ enum StepError {
     #[error(transparent)]
     Address(#[from] WeaveCidrError),
     #[error("it has no outbound traffic or published ports: {0}")]
-    GatewayBridge(NetError),
+    GatewayBridge(ContainerError),
     #[error("{0}")]
     Engine(String),
+}
+
+impl From<ContainerError> for StepError {
+    fn from(error: ContainerError) -> Self {
+        Self::Interface(error.into())
+    }
 }
 
 impl From<NetError> for StepError {
@@ -65,7 +72,7 @@ impl From<NetError> for StepError {
 
 impl From<NoEngine> for StepError {
     fn from(error: NoEngine) -> Self {
-        NetError::from(error).into()
+        ContainerError::from(error).into()
     }
 }
 
@@ -74,7 +81,7 @@ impl StepError {
     /// for the failed step.
     fn into_failure(self, is_awaited: bool) -> UpdateFailure {
         let kind = match &self {
-            Self::Interface(Error::Net(NetError::NoDocker { reason, .. })) => {
+            Self::Interface(Error::Container(ContainerError::NoDocker { reason, .. })) => {
                 return UpdateFailure {
                     kind: FailureKind::EngineSilent,
                     reason: reason.clone(),
@@ -164,16 +171,16 @@ impl UpdateJob {
         &self.host.endpoints
     }
 
-    fn found(&self) -> Result<&DockerContainer, NetError> {
+    fn found(&self) -> Result<&DockerContainer, ContainerError> {
         self.found
             .as_deref()
-            .ok_or_else(|| NetError::NotRunning(self.id.to_string()))
+            .ok_or_else(|| ContainerError::NotRunning(self.id.to_string()))
     }
 
-    fn opened(&self) -> Result<&Container, NetError> {
+    fn opened(&self) -> Result<&Container, ContainerError> {
         self.opened
             .as_deref()
-            .ok_or_else(|| NetError::NotRunning(self.id.to_string()))
+            .ok_or_else(|| ContainerError::NotRunning(self.id.to_string()))
     }
 
     fn is_ours(&self, endpoint: &NetworkEndpoint) -> bool {
@@ -217,11 +224,17 @@ impl UpdateJob {
         self.opened = match found.open(self.id.as_str()) {
             Ok(opened) => Some(Arc::new(opened)),
             // The process has exited although the engine says that it runs, as a busy engine is slow to notice.
-            Err(NetError::Died(_) | NetError::NotRunning(_)) if self.would_escape(&found) => {
+            Err(
+                ContainerError::Died(_)
+                | ContainerError::NotRunning(_)
+                | ContainerError::OtherHost { .. },
+            ) if self.would_escape(&found) => {
                 return Ok(UpdateOutcome::Escaping);
             }
             Err(
-                error @ (NetError::Died(_) | NetError::NotRunning(_) | NetError::OtherHost { .. }),
+                error @ (ContainerError::Died(_)
+                | ContainerError::NotRunning(_)
+                | ContainerError::OtherHost { .. }),
             ) => {
                 tracing::debug!(%error, "skipping container");
                 None
@@ -288,7 +301,7 @@ impl UpdateJob {
     async fn find(
         &self,
         saved: Option<SavedContainer>,
-    ) -> Result<Option<DockerContainer>, NetError> {
+    ) -> Result<Option<DockerContainer>, ContainerError> {
         if let Some(saved) = saved
             && let Some(found) = read_running(self.id.clone(), saved).await
         {
@@ -430,7 +443,7 @@ impl UpdateJob {
         zone.write().containers.set(&self.client_key(), client);
     }
 
-    fn describe_dns_client(&self) -> Result<(), NetError> {
+    fn describe_dns_client(&self) -> Result<(), ContainerError> {
         let client = self.found()?.as_client(|endpoint| self.is_ours(endpoint));
         self.set_dns_client(Some(client));
 
@@ -443,7 +456,7 @@ impl UpdateJob {
         self.host.dns.leave(&starting_key(&self.id)).await;
     }
 
-    async fn serve_sandbox_dns(&self) -> Result<(), NetError> {
+    async fn serve_sandbox_dns(&self) -> Result<(), ContainerError> {
         let Some(record) = self.endpoints().lock(self.id.as_str()).await.record() else {
             return Ok(());
         };
@@ -457,7 +470,7 @@ impl UpdateJob {
         self.serve_dns(&key, &record.port).await
     }
 
-    async fn serve_endpoint_dns(&self, endpoint: &EndpointId) -> Result<(), NetError> {
+    async fn serve_endpoint_dns(&self, endpoint: &EndpointId) -> Result<(), ContainerError> {
         // Removing an endpoint deletes its record before it stops its DNS server. Start a server
         // only while the record exists, so that none is leaked.
         let port = plugin_pair::port(endpoint.as_str());
@@ -472,7 +485,7 @@ impl UpdateJob {
         Ok(())
     }
 
-    async fn serve_dns(&self, key: &str, port: &str) -> Result<(), NetError> {
+    async fn serve_dns(&self, key: &str, port: &str) -> Result<(), ContainerError> {
         let client = DnsClient::container(&self.client_key());
         let served = self
             .host
@@ -490,7 +503,7 @@ impl UpdateJob {
         Ok(())
     }
 
-    async fn configure(&self) -> Result<(), NetError> {
+    async fn configure(&self) -> Result<(), ContainerError> {
         match finishing::complete(
             &self.host,
             &self.opened()?.ns,
@@ -500,7 +513,7 @@ impl UpdateJob {
         .await
         {
             // Docker is removing an interface. An event will follow and trigger another update.
-            Err(NetError::NotAttached) => Ok(()),
+            Err(ContainerError::Net(NetError::NotAttached)) => Ok(()),
             completed => completed,
         }
     }
@@ -533,7 +546,7 @@ impl UpdateJob {
         let confined = finishing::confine(&self.host, &self.id, &self.opened()?.ns);
 
         match confined.await {
-            Err(error @ NetError::NoDocker { .. }) => Err(error.into()),
+            Err(error @ ContainerError::NoDocker { .. }) => Err(error.into()),
             confined => confined.map_err(StepError::GatewayBridge),
         }
     }
@@ -555,7 +568,7 @@ impl UpdateJob {
         let id = self.id.as_str();
         let found = self.found.as_ref();
 
-        if found.is_some_and(|found| matches!(found.open(id), Err(NetError::Died(_)))) {
+        if found.is_some_and(|found| matches!(found.open(id), Err(ContainerError::Died(_)))) {
             return Ok(UpdateOutcome::Stopped);
         }
 
@@ -583,7 +596,9 @@ impl UpdateJob {
             // `kill_if` opens the process before the check, so it never kills another process that
             // reuses the PID.
             let killed = kill::kill_if(pid, || async { namespaces::belongs_to(pid, id) }).await;
-            killed.map_err(|error| NetError::kernel("kill the container's first process", error))
+            killed.map_err(|error| {
+                NetError::kernel("kill the container's first process", error).into()
+            })
         };
 
         if let Err(error) = killed {

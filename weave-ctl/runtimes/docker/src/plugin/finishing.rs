@@ -7,13 +7,14 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use serde_json::Value;
+use weave_container_net::ContainerError;
 use weave_container_net::gwbridge;
 use weave_container_net::hosts_file::{self, HostsFileLines};
 use weave_container_net::plugin_pair::{self, PluginInterface};
 use weave_containers::{ContainerId, EndpointId};
 use weave_endpoints::on_host;
 use weave_host_net::device_names::GWBRIDGE;
-use weave_netlink::{NetError, Netlink, Netns, parse_mac, routes};
+use weave_netlink::{Netlink, Netns, parse_mac, routes};
 use weave_process::problems::ContainerFeature;
 use weave_types::address::network;
 
@@ -40,7 +41,7 @@ pub(crate) async fn complete(
     ns: &Netns,
     container: &DockerContainer,
     trigger: FinishingTrigger,
-) -> Result<(), NetError> {
+) -> Result<(), ContainerError> {
     let netlink = host.endpoints.netlink();
     let _only_one = host
         .endpoints
@@ -75,7 +76,7 @@ pub(crate) async fn confine(
     host: &DockerHost,
     id: &ContainerId,
     ns: &Netns,
-) -> Result<(), NetError> {
+) -> Result<(), ContainerError> {
     let Some(port) = gwbridge::GwbridgePort::find(host.endpoints.netlink(), ns).await? else {
         return Ok(());
     };
@@ -85,7 +86,7 @@ pub(crate) async fn confine(
     let described: Value =
         client::get(docker, &path)
             .await
-            .map_err(|error| NetError::NoDocker {
+            .map_err(|error| ContainerError::NoDocker {
                 host: docker.to_string(),
                 reason: error.to_string(),
             })?;
@@ -102,7 +103,7 @@ pub(crate) async fn confine(
         .filter_map(|text| network(text.as_str()?))
         .collect();
 
-    port.confine(mac, &addresses).await
+    Ok(port.confine(mac, &addresses).await?)
 }
 
 /// Removes an endpoint's lines from the hosts file of the container that it has left.

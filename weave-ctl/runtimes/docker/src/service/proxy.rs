@@ -86,9 +86,11 @@ pub(super) async fn prepare(
             }
         };
 
-    let listening = listen_if_docker_answers(settings, &engine, &inherited, is_required).await?;
+    let listening =
+        listen_if_docker_answers(settings, api, &engine, &inherited, is_required).await?;
 
     Ok(Some(PreparedProxy {
+        api: api.clone(),
         engine,
         directories,
         tls,
@@ -101,11 +103,11 @@ pub(super) async fn prepare(
 /// With `is_required`, an unavailable Docker is an error instead.
 async fn listen_if_docker_answers(
     settings: &DockerSettings,
+    api: &EngineUrl,
     engine: &EngineAddress,
     inherited: &[InheritedSocket],
     is_required: bool,
 ) -> anyhow::Result<Option<ProxyListeners>> {
-    let api = &settings.api;
     let is_requested = settings.proxy.run == ActivationMode::Asked;
     let limit = if is_awaited() && !is_requested {
         SHORT_DOCKER_TIMEOUT
