@@ -301,7 +301,8 @@ fn a_member_that_takes_itself_for_an_admin_or_for_another_host_convinces_nobody(
 
             let forged = Roster::create(
                 &root,
-                (ours.key.public(), host("02:00:00:00:00:99".parse()?, "h2")),
+                ours.key.public(),
+                host("02:00:00:00:00:99".parse()?, "h2"),
             );
             ours.roster = forged
                 .and_then(|forged| forged.with([admission.as_str()].into_iter()))

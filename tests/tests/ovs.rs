@@ -141,7 +141,8 @@ fn check_tagged(from: &Endpoint, to: &Endpoint) -> Result<()> {
 /// to `far`. Checks that the second host drops it, and counts it as `verdict`.
 fn check_refused(
     lab: &Lab,
-    (near, far): (&Endpoint, &Endpoint),
+    near: &Endpoint,
+    far: &Endpoint,
     source: [u8; 4],
     verdict: &str,
 ) -> Result<()> {
@@ -506,7 +507,7 @@ fn traffic_is_encrypted_and_never_in_clear() {
                 // Unencrypted VXLAN is dropped even if it has a peer's address. The test can forge
                 // only IPv4 packets.
                 if let Ok(neighbour) = first.ipv4() {
-                    check_refused(lab, (near, far), neighbour.octets(), "drop_unencrypted")?;
+                    check_refused(lab, near, far, neighbour.octets(), "drop_unencrypted")?;
                 }
 
                 // Without IPsec policies, traffic stops instead of leaving unencrypted, until the
@@ -557,7 +558,7 @@ fn source_validation_mac_moves_and_policy_work() {
         wait_counted(first, "drop_spoofed_ip")?;
 
         // VXLAN from an underlay address that belongs to no peer is dropped.
-        check_refused(lab, (near, far), [172, 30, 0, 99], "drop_unknown_sender")?;
+        check_refused(lab, near, far, [172, 30, 0, 99], "drop_unknown_sender")?;
 
         // The flows follow a MAC address that moves to the second host and back, like a migrating
         // virtual machine.

@@ -26,7 +26,8 @@ const SLEEVE: &str = "established unencrypted sleeve";
 /// `slow` are the states in `status connections`.
 fn check_switch(
     lab: &Lab,
-    (fast, slow): (&str, &str),
+    fast: &str,
+    slow: &str,
     both_switch: bool,
     block: impl FnOnce(&Host, &Host) -> Result<Block>,
 ) -> Result<()> {
@@ -137,7 +138,7 @@ fn check_switch(
 #[ignore = "needs root"]
 fn traffic_moves_to_sleeve_and_back() {
     Plan::mesh(2).trusted().test("blocked", |lab: &Lab| {
-        check_switch(lab, (FAST, SLEEVE), true, |a, b| lab.block_vxlan(a, b))
+        check_switch(lab, FAST, SLEEVE, true, |a, b| lab.block_vxlan(a, b))
     });
 }
 
@@ -145,7 +146,7 @@ fn traffic_moves_to_sleeve_and_back() {
 #[ignore = "needs root"]
 fn traffic_moves_to_sleeve_if_one_direction_is_blocked() {
     Plan::mesh(2).trusted().test("blocked-there", |lab: &Lab| {
-        check_switch(lab, (FAST, SLEEVE), false, |a, b| {
+        check_switch(lab, FAST, SLEEVE, false, |a, b| {
             lab.block_one_way(a, b, VXLAN_PORT)
         })
     });
@@ -231,7 +232,7 @@ fn the_daemon_still_receives_heartbeats_after_a_burst() {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
             for uid in 0..2000 {
                 // Arguments: destination and source short IDs, connection UID, MTU.
-                socket.send_to(&heartbeat::packet((1, 2), uid, 100, 0), to)?;
+                socket.send_to(&heartbeat::packet(1, 2, uid, 100, 0), to)?;
             }
             Ok(())
         });

@@ -1,6 +1,6 @@
 //! `weave attach` and `weave detach` (cli.md 4.8, 4.9).
 
-use weave_operations::address::{self, Requested, Wanted};
+use weave_operations::address::{self, Requested, WantedAddress};
 use weave_operations::attach::{self, AttachSettings};
 use weave_types::sources::Sources;
 
@@ -27,8 +27,8 @@ pub(crate) struct AttachArgs {
     #[arg(required = true, value_name = "ADDR ... CONTAINER")]
     args: Vec<String>,
     /// Join this network; 'weave' is the default network; may be repeated
-    #[arg(long, value_name = "NAME", value_parser = Wanted::on_network)]
-    network: Vec<Wanted>,
+    #[arg(long, value_name = "NAME", value_parser = WantedAddress::on_network)]
+    network: Vec<WantedAddress>,
     /// Do not route multicast (224.0.0.0/4) through the interface
     #[arg(long)]
     no_multicast_route: bool,
@@ -72,8 +72,8 @@ pub(crate) struct DetachArgs {
     #[arg(required = true, value_name = "ADDR ... CONTAINER")]
     args: Vec<String>,
     /// Leave this network; 'weave' is the default network; may be repeated
-    #[arg(long, value_name = "NAME", value_parser = Wanted::on_network)]
-    network: Vec<Wanted>,
+    #[arg(long, value_name = "NAME", value_parser = WantedAddress::on_network)]
+    network: Vec<WantedAddress>,
 }
 
 /// Splits the positional arguments into the requested addresses and the container.

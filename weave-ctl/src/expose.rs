@@ -1,6 +1,6 @@
 //! `weave expose` and `weave hide` (cli.md 4.10).
 
-use weave_operations::address::{self, Requested, Wanted};
+use weave_operations::address::{self, Requested, WantedAddress};
 use weave_operations::expose::{self, ExposeAccess, ExposeNaming};
 
 use crate::{Env, Failure, Outcome, out};
@@ -21,8 +21,8 @@ pub(crate) struct ExposeArgs {
     #[arg(value_name = "ADDR")]
     addresses: Vec<String>,
     /// Take an address on this network; 'weave' is the default network; may be repeated
-    #[arg(long, value_name = "NAME", value_parser = Wanted::on_network)]
-    network: Vec<Wanted>,
+    #[arg(long, value_name = "NAME", value_parser = WantedAddress::on_network)]
+    network: Vec<WantedAddress>,
     /// Name for the addresses in WeaveDNS
     #[arg(short = 'h', value_name = "FQDN")]
     name: Option<String>,
@@ -49,8 +49,8 @@ pub(crate) struct HideArgs {
     #[arg(value_name = "ADDR")]
     addresses: Vec<String>,
     /// Remove the addresses on this network; 'weave' is the default network; may be repeated
-    #[arg(long, value_name = "NAME", value_parser = Wanted::on_network)]
-    network: Vec<Wanted>,
+    #[arg(long, value_name = "NAME", value_parser = WantedAddress::on_network)]
+    network: Vec<WantedAddress>,
 }
 
 /// Parses the arguments, all of which must be addresses, and adds the values of `--network`.

@@ -52,7 +52,7 @@ impl World<Daemon> {
         ephemeral: usize,
         full_mesh_limit: usize,
     ) -> Self {
-        let mut world = Self::with_members(seed, (PERMANENT, ephemeral), full_mesh_limit);
+        let mut world = Self::with_members(seed, PERMANENT, ephemeral, full_mesh_limit);
 
         let invite = TrustRequest::Invite {
             projects: Vec::new(),
@@ -77,7 +77,8 @@ impl World<Daemon> {
     #[must_use]
     pub fn with_members(
         seed: u64,
-        (permanent, ephemeral): (usize, usize),
+        permanent: usize,
+        ephemeral: usize,
         full_mesh_limit: usize,
     ) -> Self {
         let settings = Settings {
@@ -98,8 +99,7 @@ impl World<Daemon> {
             host.default_subnet = "10.32.0.0/13".parse().unwrap();
         }
 
-        let created =
-            Roster::create(&Hex([7; 32]).into(), (key(0).public(), applicant(0))).unwrap();
+        let created = Roster::create(&Hex([7; 32]).into(), key(0).public(), applicant(0)).unwrap();
         let admissions: Vec<_> = (1..permanent)
             .map(|node| {
                 key(0).sign(

@@ -232,7 +232,7 @@ fn check(world: &mut MeshWorld<Host>, documents: &[&str]) -> Result<(), String> 
             mesh.peer(host)
                 .map_or(OriginStanding::Stranger, |_| OriginStanding::Present)
         };
-        let endpoints = records.credible_endpoints(0, standing, (|_| None, None), |_| true);
+        let endpoints = records.credible_endpoints(0, standing, |_| None, None, |_| true);
         let live = host.names.entries().filter(|(_, state)| state.is_live());
         let in_force = records
             .documents()

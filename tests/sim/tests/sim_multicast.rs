@@ -98,12 +98,7 @@ fn filters(world: &mut World, node: usize) -> Filters {
 }
 
 /// Waits until `node` sends these groups to its neighbour `to`; `None` for all.
-fn wait_sends(
-    world: &mut World,
-    seconds: u64,
-    (node, to): (usize, usize),
-    expected: Option<&[u32]>,
-) {
+fn wait_sends(world: &mut World, seconds: u64, node: usize, to: usize, expected: Option<&[u32]>) {
     let expected = expected.map(|numbers| groups(numbers.iter().copied()));
     world.run_until("the filter", seconds, |world| {
         let found = filters(world, node)
@@ -118,18 +113,18 @@ fn wait_sends(
 #[test]
 fn a_neighbour_needs_the_groups_of_the_peers_behind_it() {
     let mut world = line(4);
-    wait_sends(&mut world, 1, (0, 1), Some(&[1, 2, 3]));
-    wait_sends(&mut world, 1, (2, 1), Some(&[0, 1]));
+    wait_sends(&mut world, 1, 0, 1, Some(&[1, 2, 3]));
+    wait_sends(&mut world, 1, 2, 1, Some(&[0, 1]));
     listen(&mut world, 3, groups([7]));
-    wait_sends(&mut world, 1, (0, 1), Some(&[1, 2, 7]));
+    wait_sends(&mut world, 1, 0, 1, Some(&[1, 2, 7]));
 
     // The last peer returns as a version without the channel, before the others have forgotten its
     // record.
     world.crash(3);
     world.restart(3, Host::default(), &[2]);
     world.run(60);
-    wait_sends(&mut world, 1, (0, 1), None);
-    wait_sends(&mut world, 1, (2, 1), Some(&[0, 1]));
+    wait_sends(&mut world, 1, 0, 1, None);
+    wait_sends(&mut world, 1, 2, 1, Some(&[0, 1]));
 }
 
 #[test]
@@ -158,7 +153,7 @@ fn the_owner_corrects_a_forged_record() {
             groups([1, 2]),
             "no effect"
         );
-        wait_sends(&mut world, 120, (0, 1), Some(&[1, 2, 3]));
+        wait_sends(&mut world, 120, 0, 1, Some(&[1, 2, 3]));
     }
 }
 
@@ -168,8 +163,8 @@ fn peers_for_whose_groups_there_is_no_room_get_all() {
     let most = LIMITS.per_origin as u32;
     let mut world = line(3);
     listen(&mut world, 0, groups(0..=most));
-    wait_sends(&mut world, 1, (1, 0), None);
-    wait_sends(&mut world, 1, (1, 2), Some(&[2]));
+    wait_sends(&mut world, 1, 1, 0, None);
+    wait_sends(&mut world, 1, 1, 2, Some(&[2]));
 
     // Only the centre of this star has the channel.
     let mut world = unconnected(fitting + 2);

@@ -56,7 +56,7 @@ impl Cluster {
     /// Starts a cluster with host keys, whose first host is the admin. As after a migration, the
     /// default subnet is the whole range.
     fn migrated(seed: u64, peers: usize) -> Self {
-        let mut world = World::with_members(seed, (peers, 0), 32);
+        let mut world = World::with_members(seed, peers, 0, 32);
         for node in 0..peers {
             world.crash(node);
             world.nodes[node].default_subnet = RANGE.parse().unwrap();

@@ -24,7 +24,7 @@ use weave_types::network::{NetworkReference, NetworkSpec};
 /// Returns a cluster in which only the admin runs, and host 1 has nothing but its key and the first
 /// roster.
 fn cluster() -> World<Daemon> {
-    let mut world = World::with_members(1, (3, 0), 32);
+    let mut world = World::with_members(1, 3, 0, 32);
     let credentials = world.nodes[1].saved_credentials().unwrap();
     world.crash(1);
     world.crash(2);
@@ -212,7 +212,7 @@ fn every_channel_is_tested_with_the_fields_of_later_versions() {
 
 #[test]
 fn every_channel_of_messages_tolerates_the_fields_of_later_versions() {
-    let mut world = World::with_members(1, (3, 0), 32);
+    let mut world = World::with_members(1, 3, 0, 32);
     world.run(30);
     let address = world.start_container(1, "web");
     let uid = world.nodes[0].node().mesh().own().unwrap().uid;
@@ -251,7 +251,7 @@ fn every_channel_of_messages_tolerates_the_fields_of_later_versions() {
 
 #[test]
 fn every_channel_of_json_records_relays_the_fields_of_later_versions() {
-    let mut world = World::with_members(1, (4, 0), 32);
+    let mut world = World::with_members(1, 4, 0, 32);
     world.run(30);
     let ours = world.nodes[0].saved_credentials().unwrap();
     let members = Members::new(ours.clone());

@@ -34,7 +34,7 @@ fn revoke(world: &mut World<Daemon>, host: &str) {
 fn the_only_admin_learns_of_its_revocation_although_the_revoked_host_comes_first() {
     for seed in 0..SEEDS {
         let full_mesh_limit = if seed.is_multiple_of(2) { 32 } else { 3 };
-        let mut world = World::with_members(seed, (5, 0), full_mesh_limit);
+        let mut world = World::with_members(seed, 5, 0, full_mesh_limit);
         let backup = world.back_up(0);
         world.crash(4);
         revoke(&mut world, "host4");
@@ -66,7 +66,7 @@ fn the_only_admin_learns_of_its_revocation_although_the_revoked_host_comes_first
 
 #[test]
 fn one_host_cannot_vouch_for_itself() {
-    let mut world = World::with_members(0, (2, 0), 32);
+    let mut world = World::with_members(0, 2, 0, 32);
     let backup = world.back_up(0);
     world.crash(1);
     revoke(&mut world, "host1");
@@ -84,7 +84,7 @@ fn one_host_cannot_vouch_for_itself() {
 
 #[test]
 fn restored_hosts_do_not_vouch_for_each_other() {
-    let mut world = World::with_members(0, (3, 0), 32);
+    let mut world = World::with_members(0, 3, 0, 32);
     for node in 0..3 {
         let backup = world.back_up(node);
         world.crash(node);
@@ -129,7 +129,7 @@ fn addresses_that_have_changed_hands_since_the_backup_are_not_given_out_again() 
         let mut world = if seed % 2 == 0 {
             password_cluster(seed)
         } else {
-            World::with_members(seed, (4, 0), 32)
+            World::with_members(seed, 4, 0, 32)
         };
 
         let is_removed = seed % 4 >= 2;

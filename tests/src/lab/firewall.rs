@@ -34,12 +34,13 @@ impl Block {
     }
 
     fn with_verdict(lab: &Lab, rules: &[String], verdict: &str) -> Result<Self> {
-        Self::in_hook(lab.underlay(), ("bridge", "forward"), rules, verdict)
+        Self::in_hook(lab.underlay(), "bridge", "forward", rules, verdict)
     }
 
     fn in_hook(
         netns: String,
-        (family, hook): (&'static str, &str),
+        family: &'static str,
+        hook: &str,
         rules: &[String],
         verdict: &str,
     ) -> Result<Self> {
@@ -164,7 +165,8 @@ impl Host {
     pub fn drop_incoming(&self, rule: &str) -> Result<Block> {
         Block::in_hook(
             self.netns().to_owned(),
-            ("inet", "input"),
+            "inet",
+            "input",
             &[rule.to_owned()],
             "drop",
         )
@@ -177,7 +179,8 @@ impl Host {
     pub fn drop_outgoing(&self, rule: &str) -> Result<Block> {
         Block::in_hook(
             self.netns().to_owned(),
-            ("inet", "output"),
+            "inet",
+            "output",
             &[rule.to_owned()],
             "drop",
         )

@@ -18,9 +18,12 @@ pub(super) fn issue(hosts: &mut [Host], admin: u8) -> Result<()> {
     };
 
     let admin_key = SecretKey::generate();
-    let creator = (admin_key.public(), applicant(admin)?);
-    let created =
-        Roster::create(&SecretKey::generate(), creator).context("cannot create a cluster")?;
+    let created = Roster::create(
+        &SecretKey::generate(),
+        admin_key.public(),
+        applicant(admin)?,
+    )
+    .context("cannot create a cluster")?;
 
     // Each host knows only its own admission, so that one which a test never launches is not missed
     // by the others.

@@ -113,7 +113,7 @@ pub fn run(seed: u64) {
 impl HostileRun {
     fn new(seed: u64) -> Self {
         let full_mesh_limit = if seed % 4 == 3 { 3 } else { 32 };
-        let mut world = World::with_members(seed, (HOSTS, 0), full_mesh_limit);
+        let mut world = World::with_members(seed, HOSTS, 0, full_mesh_limit);
         let hostile = world.rng.random_range(1..HOSTS);
         world.nodes[hostile].tap = Some(Tap::default());
         world.run_until("answers", 60, |world| world.ledger.all_answered());

@@ -152,6 +152,17 @@ impl DaemonClient {
     ///
     /// # Errors
     /// If the daemon does not answer, or answers with an error.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use weave_api_types::v1::networks::ListNetworks;
+    /// use weave_client::{Env, block_on};
+    ///
+    /// let client = Env::from_process().client();
+    /// let list = block_on(client.send(&ListNetworks))?;
+    /// assert!(!list.networks.is_empty(), "the default network always exists");
+    /// # Ok::<(), weave_client::Failure>(())
+    /// ```
     pub async fn send<O: Operation>(&self, operation: &O) -> Result<O::Response, Failure> {
         self.try_send(operation).await?.map_err(Failure::error)
     }

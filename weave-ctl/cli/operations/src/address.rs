@@ -2,13 +2,13 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-pub use weave_endpoints::Wanted;
+pub use weave_endpoints::WantedAddress;
 use weave_types::address::IpNetwork;
 
 use super::Failure;
 
 /// Addresses that a command asks for, in the order of its arguments.
-pub type Requested = Vec<Wanted>;
+pub type Requested = Vec<WantedAddress>;
 
 /// Splits the arguments into the leading addresses and the rest. If there is no address, the result
 /// is one request for a free address in the default subnet.
@@ -19,10 +19,10 @@ pub fn leading(args: &[String]) -> Result<(Requested, &[String]), Failure> {
     let count = args.iter().take_while(|a| is_address(a)).count();
     let (addresses, rest) = args.split_at(count);
     if addresses.is_empty() {
-        return Ok((vec![Wanted::Any(None)], rest));
+        return Ok((vec![WantedAddress::Any(None)], rest));
     }
 
-    let addresses: Result<Vec<Wanted>, Failure> = addresses
+    let addresses: Result<Vec<WantedAddress>, Failure> = addresses
         .iter()
         .map(|text| text.parse().map_err(Failure::error))
         .collect();
@@ -94,24 +94,27 @@ pub fn line<T: Copy + Into<IpNetwork>>(addresses: &[T]) -> String {
 mod tests {
     use super::*;
 
-    fn plain(text: &str) -> Wanted {
-        Wanted::Exact(text.parse().unwrap())
+    fn plain(text: &str) -> WantedAddress {
+        WantedAddress::Exact(text.parse().unwrap())
     }
 
-    fn net(text: &str) -> Wanted {
-        Wanted::Any(Some(text.parse().unwrap()))
+    fn net(text: &str) -> WantedAddress {
+        WantedAddress::Any(Some(text.parse().unwrap()))
     }
 
     #[test]
     fn leading_arguments() {
         for (args, addresses, left) in [
-            ("c", vec![Wanted::Any(None)], "c"),
+            ("c", vec![WantedAddress::Any(None)], "c"),
             (
                 "network:weave network:shop c",
-                vec![Wanted::Any(None), Wanted::Network("shop".parse().unwrap())],
+                vec![
+                    WantedAddress::Any(None),
+                    WantedAddress::Network("shop".parse().unwrap()),
+                ],
                 "c",
             ),
-            ("net:default c", vec![Wanted::Any(None)], "c"),
+            ("net:default c", vec![WantedAddress::Any(None)], "c"),
             (
                 "10.0.0.1/8 ip:10.0.0.2/8 c",
                 vec![plain("10.0.0.1/8"), plain("10.0.0.2/8")],
@@ -127,10 +130,18 @@ mod tests {
                 vec![plain("fd00:1::5/64"), plain("::1/128")],
                 "c",
             ),
-            ("c 10.0.0.1/8", vec![Wanted::Any(None)], "c 10.0.0.1/8"),
-            ("10.0.0.1 c", vec![Wanted::Any(None)], "10.0.0.1 c"),
-            ("ip:default c", vec![Wanted::Any(None)], "ip:default c"),
-            ("netns:x", vec![Wanted::Any(None)], "netns:x"),
+            (
+                "c 10.0.0.1/8",
+                vec![WantedAddress::Any(None)],
+                "c 10.0.0.1/8",
+            ),
+            ("10.0.0.1 c", vec![WantedAddress::Any(None)], "10.0.0.1 c"),
+            (
+                "ip:default c",
+                vec![WantedAddress::Any(None)],
+                "ip:default c",
+            ),
+            ("netns:x", vec![WantedAddress::Any(None)], "netns:x"),
         ] {
             let args: Vec<String> = args.split(' ').map(str::to_owned).collect();
             let (found, rest) = leading(&args).unwrap();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use weave_container_net::ContainerError;
 use weave_container_net::hosts_file::StaticHost;
 use weave_endpoints::command::{Attach, Changed, Detach};
-use weave_endpoints::{Error, Options, Wanted};
+use weave_endpoints::{Error, Options, WantedAddress};
 use weave_host_net::bandwidth::BandwidthLimits;
 use weave_host_net::weave_link::WeaveLink;
 use weave_netlink::{NetError, Netlink, Netns, routes};
@@ -56,7 +56,7 @@ pub fn static_host(text: &str) -> Result<String, <StaticHost as FromStr>::Err> {
 /// time.
 pub async fn attach(
     text: &str,
-    wanted: Vec<Wanted>,
+    wanted: Vec<WantedAddress>,
     settings: AttachSettings,
     env: &Env,
 ) -> Result<Vec<IpNetwork>, Failure> {
@@ -110,12 +110,12 @@ pub async fn attach(
 }
 
 /// Warns if a container that joins an internal network keeps a default route of its own.
-async fn warn_of_exit(wanted: &[Wanted], ns: &Netns, env: &Env) {
+async fn warn_of_exit(wanted: &[WantedAddress], ns: &Netns, env: &Env) {
     let names: Vec<_> = wanted
         .iter()
         .filter_map(|address| match address {
-            Wanted::Network(name) => Some(name.as_str()),
-            Wanted::Exact(_) | Wanted::Any(_) => None,
+            WantedAddress::Network(name) => Some(name.as_str()),
+            WantedAddress::Exact(_) | WantedAddress::Any(_) => None,
         })
         .collect();
     let has_default = async { routes::has_default(&Netlink::open(ns).await?).await };
@@ -161,7 +161,11 @@ fn mtu(env: &Env) -> Result<u32, Failure> {
 ///
 /// # Errors
 /// If neither a runtime nor the daemon knows the container, or the daemon refuses.
-pub async fn detach(text: &str, wanted: Vec<Wanted>, env: &Env) -> Result<Vec<IpNetwork>, Failure> {
+pub async fn detach(
+    text: &str,
+    wanted: Vec<WantedAddress>,
+    env: &Env,
+) -> Result<Vec<IpNetwork>, Failure> {
     let found = container::find(text, env).await?;
     let target = container::target(&found, text).await?;
     let changed = env.client().send(&Detach { target, wanted }).await?;

@@ -5,7 +5,7 @@
 //! request and explains the consequences to the user.
 
 use weave_api_types::v1::addresses::AddressUse;
-use weave_endpoints::Wanted;
+use weave_endpoints::WantedAddress;
 use weave_endpoints::host::{AddHostAddresses, RemoveHostAddresses};
 use weave_firewall::gateway::Use;
 use weave_host_net::{overlap, resolved};
@@ -39,7 +39,7 @@ pub struct ExposeNaming<'a> {
 /// # Errors
 /// If an address or the name is unusable, or the daemon refuses. Nothing has changed then.
 pub async fn expose(
-    wanted: &[Wanted],
+    wanted: &[WantedAddress],
     access: ExposeAccess,
     naming: ExposeNaming<'_>,
     env: &Env,
@@ -81,7 +81,7 @@ async fn dns_domain(env: &Env) -> Result<String, Failure> {
 async fn explain_dns(
     domain: &str,
     uses_resolved: bool,
-    wanted: &[Wanted],
+    wanted: &[WantedAddress],
     env: &Env,
 ) -> Result<(), Failure> {
     if uses_resolved {
@@ -98,7 +98,7 @@ async fn explain_dns(
 
     let names_network = wanted
         .iter()
-        .any(|address| matches!(address, Wanted::Network(_)));
+        .any(|address| matches!(address, WantedAddress::Network(_)));
     if !names_network && !env.client().report().await?.networks.is_empty() {
         note(
             "To connect to the containers of a named network, repeat this command with --network NAME.",
@@ -109,10 +109,10 @@ async fn explain_dns(
 }
 
 /// Prints a warning for each given address that overlaps a route of the host.
-pub(super) async fn warn_of_overlaps(wanted: &[Wanted], nl: &Netlink, bridge: &str) {
+pub(super) async fn warn_of_overlaps(wanted: &[WantedAddress], nl: &Netlink, bridge: &str) {
     // An address that is about to be refused needs no warning.
     for wanted in wanted.iter().filter(|wanted| wanted.check().is_ok()) {
-        if let Wanted::Exact(address) = wanted
+        if let WantedAddress::Exact(address) = wanted
             && let Err(overlap) = overlap::check_address(nl, *address, &[bridge]).await
         {
             note(&overlap.to_string());
@@ -123,7 +123,7 @@ pub(super) async fn warn_of_overlaps(wanted: &[Wanted], nl: &Netlink, bridge: &s
 /// Asks the daemon to add the addresses. If that takes long, tells the user what the daemon is
 /// waiting for.
 pub(super) async fn add(
-    wanted: &[Wanted],
+    wanted: &[WantedAddress],
     access: ExposeAccess,
     naming: ExposeNaming<'_>,
     env: &Env,
@@ -154,7 +154,7 @@ pub(super) async fn add(
 ///
 /// # Errors
 /// If an address is unusable, there is no bridge, or the daemon refuses.
-pub async fn hide(wanted: Vec<Wanted>, env: &Env) -> Result<Vec<IpNetwork>, Failure> {
+pub async fn hide(wanted: Vec<WantedAddress>, env: &Env) -> Result<Vec<IpNetwork>, Failure> {
     need_root()?;
     let client = env.client();
 
@@ -163,7 +163,7 @@ pub async fn hide(wanted: Vec<Wanted>, env: &Env) -> Result<Vec<IpNetwork>, Fail
     for address in &wanted {
         // An address that the host already has is not validated, because Weave Net may have
         // accepted one that weave would refuse.
-        if let Wanted::Exact(cidr) = address
+        if let WantedAddress::Exact(cidr) = address
             && let Some(before) = &before
             && !before
                 .host_addresses
@@ -179,9 +179,12 @@ pub async fn hide(wanted: Vec<Wanted>, env: &Env) -> Result<Vec<IpNetwork>, Fail
         }
     }
 
-    let names_subnet = wanted
-        .iter()
-        .any(|address| matches!(address, Wanted::Any(Some(_)) | Wanted::Network(_)));
+    let names_subnet = wanted.iter().any(|address| {
+        matches!(
+            address,
+            WantedAddress::Any(Some(_)) | WantedAddress::Network(_)
+        )
+    });
     let addrs = client
         .send(&RemoveHostAddresses {
             wanted,

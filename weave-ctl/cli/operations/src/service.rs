@@ -12,7 +12,7 @@ use weave_api_types::v1::Operation;
 use weave_api_types::v1::addresses::AddressUse;
 use weave_api_types::v1::services::{AddService, BindService, RemoveService, ServiceKind};
 use weave_endpoints::host::RemoveHostAddresses;
-use weave_endpoints::{Record, Wanted};
+use weave_endpoints::{Record, WantedAddress};
 use weave_firewall::expose::OWNER;
 use weave_firewall::gateway::Use;
 use weave_firewall::service::{ListenSpec, ServiceTarget};
@@ -95,7 +95,7 @@ async fn release_addresses(before: Option<&Report>, env: &Env) -> Outcome {
     }
 
     let request = RemoveHostAddresses {
-        wanted: unused.into_iter().map(Wanted::Exact).collect(),
+        wanted: unused.into_iter().map(WantedAddress::Exact).collect(),
         purpose: Some(AddressUse::Service),
     };
     env.client().send(&request).await.map(drop)
@@ -160,7 +160,7 @@ async fn change(
             let address: IpNetwork = parse(&entry.address)?;
             if !is_on_named_network(&before, address.ip()) {
                 expose::add(
-                    &[Wanted::Exact(address)],
+                    &[WantedAddress::Exact(address)],
                     access,
                     expose::ExposeNaming::default(),
                     env,
@@ -206,7 +206,7 @@ async fn missing_subnets(
     targets: &[ServiceTarget],
     report: &Report,
     env: &Env,
-) -> Result<Vec<Wanted>, Failure> {
+) -> Result<Vec<WantedAddress>, Failure> {
     let nl = Netlink::current().await?;
     let name = &env.bridge;
     let (_, exposed) = bridge::exposed(&nl, name).await?;
@@ -221,11 +221,11 @@ async fn missing_subnets(
         let is_reached = subnets.iter().any(|subnet| present.contains(subnet));
         if !is_reached && let Some(first) = subnets.first() {
             present.push(*first);
-            missing.push(Wanted::Any(Some(*first)));
+            missing.push(WantedAddress::Any(Some(*first)));
         }
     }
 
-    missing.extend(present.is_empty().then_some(Wanted::Any(None)));
+    missing.extend(present.is_empty().then_some(WantedAddress::Any(None)));
     Ok(missing)
 }
 

@@ -230,7 +230,8 @@ pub async fn forget_outdated(
     stored: &mut StoredState,
     store: &Store,
     mut imported: Option<&mut PersistedIpam>,
-    (nl, bridge): (&Netlink, &str),
+    nl: &Netlink,
+    bridge: &str,
 ) -> anyhow::Result<()> {
     let before = owners(stored.ipam.as_ref());
     let now = owners(imported.as_deref());

@@ -66,7 +66,7 @@ async fn add(
 
     control
         .node
-        .add_name((&id, None), addr, &name, IfRemoved::Restore)
+        .add_name(&id, None, addr, &name, IfRemoved::Restore)
         .await?;
 
     // Remove the name again if the container has ended. Its exit event may have been handled before

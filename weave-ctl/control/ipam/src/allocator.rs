@@ -270,7 +270,7 @@ impl Allocator {
         // the delegations.
         let ring = self.ring.cut_to(self.config.allocation_range.range());
         self.saved
-            .advance(self.config.name, &ring, (owned, delegations), voter)
+            .advance(self.config.name, &ring, owned, delegations, voter)
     }
 
     /// Ends each operation: adjusts the address space to the ring, updates the ring's free counts,

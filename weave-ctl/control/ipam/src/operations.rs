@@ -247,13 +247,7 @@ impl Allocator {
         subnet: Cidr,
         kind: OwnerKind,
     ) {
-        self.allocate_preferring(
-            out,
-            request,
-            id,
-            (subnet, AddressPreference::default()),
-            kind,
-        );
+        self.allocate_preferring(out, request, id, subnet, AddressPreference::default(), kind);
     }
 
     /// Same as [`Self::allocate`], but with a preference among the free addresses.
@@ -262,7 +256,8 @@ impl Allocator {
         out: &mut dyn ChannelContext,
         request: RequestId,
         id: &str,
-        (subnet, mut preference): (Cidr, AddressPreference),
+        subnet: Cidr,
+        mut preference: AddressPreference,
         kind: OwnerKind,
     ) {
         // Skip the first address of a custom subnet. On a Docker bridge it belongs to the host, so

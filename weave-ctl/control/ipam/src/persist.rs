@@ -186,7 +186,8 @@ impl LastSavedState {
         &mut self,
         peer: PeerName,
         ring: &Ring,
-        (owned, delegations): (Numbered<OwnedRecord>, Numbered<String>),
+        owned: Numbered<OwnedRecord>,
+        delegations: Numbered<String>,
         voter: Option<Voter>,
     ) -> Option<IpamChanges> {
         let entries = difference(&self.entries, &ring.entries);
@@ -333,7 +334,7 @@ mod tests {
             let mut saved = LastSavedState::from_persisted(&states[0]);
             for pair in states.windows(2) {
                 let (old, new) = (&pair[0], &pair[1]);
-                let changes = saved.advance(new.peer, &new.ring, (owners(old, new), BTreeMap::new()), new.voter.clone());
+                let changes = saved.advance(new.peer, &new.ring, owners(old, new), BTreeMap::new(), new.voter.clone());
                 prop_assert_eq!(changes.is_none(), old == new);
 
                 if let Some(changes) = changes {
@@ -344,7 +345,7 @@ mod tests {
                 }
                 prop_assert_eq!(disk.as_ref(), Some(new));
 
-                let again = saved.advance(new.peer, &new.ring, Default::default(), new.voter.clone());
+                let again = saved.advance(new.peer, &new.ring, BTreeMap::new(), BTreeMap::new(), new.voter.clone());
                 prop_assert_eq!(again, None);
             }
         }

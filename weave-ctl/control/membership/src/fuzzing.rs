@@ -31,7 +31,7 @@ fn sign_line(keys: &[SecretKey; 4], line: &str) -> Option<String> {
 pub fn roster(data: &[u8]) {
     static KEYS: std::sync::LazyLock<[SecretKey; 4]> = std::sync::LazyLock::new(keys);
     static CREATED: std::sync::LazyLock<Option<Roster>> =
-        std::sync::LazyLock::new(|| Roster::create(&KEYS[0], (KEYS[1].public(), applicant(1))));
+        std::sync::LazyLock::new(|| Roster::create(&KEYS[0], KEYS[1].public(), applicant(1)));
 
     let (text, Some(created)) = (String::from_utf8_lossy(data), &*CREATED) else {
         return;

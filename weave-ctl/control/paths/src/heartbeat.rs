@@ -7,7 +7,7 @@ use weave_common::{Heartbeat, NextHop};
 /// the frame is as long as the longest frame of a container, and so tests that such frames arrive.
 /// For `kind` see [`Heartbeat::kind`].
 #[must_use]
-pub fn packet((dst, src): (u16, u16), conn_uid: u64, mtu: u32, kind: u16) -> Vec<u8> {
+pub fn packet(dst: u16, src: u16, conn_uid: u64, mtu: u32, kind: u16) -> Vec<u8> {
     let frame_len = (14 + mtu as usize).max(Heartbeat::HOP_OFFSET + size_of::<NextHop>());
     let mut bytes = vec![0; 8 + frame_len];
 
@@ -30,7 +30,7 @@ mod tests {
 
     #[test]
     fn a_heartbeat_has_the_bytes_of_the_specification() {
-        let bytes = packet((0xabc, 0x123), UID, 1376, 0);
+        let bytes = packet(0xabc, 0x123, UID, 1376, 0);
 
         assert_eq!(bytes.len() + 8, 0x057e, "UDP length");
         assert_eq!(bytes[..8], [8, 0, 0, 0, 0xab, 0xc1, 0x23, 0]);

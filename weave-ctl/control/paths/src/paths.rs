@@ -389,7 +389,8 @@ impl Paths {
     /// connection.
     pub fn on_control(&mut self, now: Now, mesh: &Mesh, conn: ConnId, kind: (u8, u8), data: &[u8]) {
         if self.weave_net.has(conn) {
-            self.with_weave_net(|adapter| adapter.on_control(now, mesh, conn, kind, data));
+            let (index, tag) = kind;
+            self.with_weave_net(|adapter| adapter.on_control(now, mesh, conn, index, tag, data));
         } else if kind == message::CONTROL
             && let Some(name) = self.owner(SessionId::Connection(conn))
             && let Some(message) = PathMessage::decode(data)

@@ -53,7 +53,7 @@ fn roster(is_locked: bool) -> Roster {
     } else {
         Roster::create_unlocked
     };
-    let created = create(&secret(0), (secret(ADMIN).public(), applicant(ADMIN))).unwrap();
+    let created = create(&secret(0), secret(ADMIN).public(), applicant(ADMIN)).unwrap();
     created
         .with(
             [admit_member(MEMBER), admit_member(OBSERVER)]
@@ -146,7 +146,8 @@ fn labels_count_only_from_their_host_and_for_its_own_addresses() {
         let credible = received.credible_endpoints(
             1,
             |_| OriginStanding::Present,
-            (|_| None, Some(&allowed)),
+            |_| None,
+            Some(&allowed),
             |_| true,
         );
         let count = credible
@@ -166,7 +167,7 @@ fn the_creator_keeps_its_earlier_policies() {
         name: name(ADMIN),
         nickname: String::new(),
     };
-    let alone = Roster::create(&secret(0), (secret(ADMIN).public(), host)).unwrap();
+    let alone = Roster::create(&secret(0), secret(ADMIN).public(), host).unwrap();
     records.set_credentials(Arc::new(Credentials::new(secret(ADMIN), alone)));
     assert_eq!(observe(&records).documents().count(), 1);
 }

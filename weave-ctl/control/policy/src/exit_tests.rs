@@ -17,7 +17,7 @@ fn ip(text: &str) -> IpAddr {
 const OWN: &str = "10.32.0.1";
 
 /// Returns a cluster with one container, which has this label.
-fn world((key, value): (&str, &str), documents: &str) -> World {
+fn world(key: &str, value: &str, documents: &str) -> World {
     let workload =
         Workload::of_container("box", [(key.to_owned(), value.to_owned())].into()).unwrap();
     let mut world = World::default();
@@ -94,7 +94,7 @@ fn every_form_of_an_entry_opens_only_what_it_names() {
             false,
         ),
     ] {
-        let mut world = world((sandbox::LABEL, entry), "");
+        let mut world = world(sandbox::LABEL, entry, "");
         world.add_resolution(
             ip(OWN),
             NameResolution {
@@ -143,7 +143,7 @@ fn the_most_specific_block_decides_about_a_client_of_a_published_port() {
     let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: all}, spec: {podSelector: {}, ingress: [
         {ports: [{port: 443}]}, {from: [{ipBlock: {cidr: '2001:db8::/32', except: ['2001:db8:1::/48']}}]}]}}";
     let chains = |target: &str| {
-        let mut world = world(("app", "web"), policy);
+        let mut world = world("app", "web", policy);
         let port = PublishedPort {
             frontend: "[::]:8080".parse().unwrap(),
             target: target.parse().unwrap(),

@@ -328,7 +328,9 @@ fn describe_rule(placed: &PlacedRule<'_>) -> Rule {
 pub fn check<E: From<PolicyError>>(
     world: &World,
     networks: &Networks,
-    (from, to, mut port): (&str, &str, Port),
+    from: &str,
+    to: &str,
+    mut port: Port,
     forwarded: &[ForwardedConnection],
     mut kernel: impl FnMut(&ConnectionProbe) -> Result<Verdict, E>,
 ) -> Result<ConnectionVerdict, E> {
@@ -539,7 +541,7 @@ fn behind_published_port(
     [source, frontend]: [IpAddr; 2],
     port: Port,
 ) -> Option<Vec<ConnectionCheck>> {
-    if let Some((direction, destination, port)) = world.denial_elsewhere(source, (frontend, port)) {
+    if let Some((direction, destination, port)) = world.denial_elsewhere(source, frontend, port) {
         return Some(vec![ConnectionCheck {
             direction,
             source,

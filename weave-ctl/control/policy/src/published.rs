@@ -103,7 +103,8 @@ impl World {
     pub(crate) fn denial_elsewhere(
         &self,
         client: IpAddr,
-        (host, port): (IpAddr, Port),
+        host: IpAddr,
+        port: Port,
     ) -> Option<(Direction, IpAddr, Port)> {
         self.workload(client)?;
 
@@ -179,7 +180,7 @@ pub fn chain_for_other_hosts(world: &World) -> Option<String> {
     for &client in world.ports.values().flat_map(|port| &port.addresses) {
         for &(host, port) in world.published_elsewhere.keys() {
             if host.is_ipv4() == client.is_ipv4()
-                && world.denial_elsewhere(client, (host, port)).is_some()
+                && world.denial_elsewhere(client, host, port).is_some()
             {
                 let ip = family(client.into());
                 let mut expression = format!("{ip} saddr . {ip} daddr . meta l4proto");

@@ -91,10 +91,8 @@ impl PolicyRecords {
         &self,
         now: u64,
         standing: impl Fn(PeerName) -> OriginStanding,
-        (owner, allowed): (
-            impl Fn(IpAddr) -> Option<PeerName>,
-            Option<&AllowedAddresses>,
-        ),
+        owner: impl Fn(IpAddr) -> Option<PeerName>,
+        allowed: Option<&AllowedAddresses>,
         counts: impl Fn(&Endpoint) -> bool,
     ) -> Vec<Cow<'_, Endpoint>> {
         let limited = self

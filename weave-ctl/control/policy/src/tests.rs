@@ -230,8 +230,7 @@ fn the_most_credible_claim_to_an_address_comes_last() {
         _ => OriginStanding::Absent,
     };
 
-    let ranked =
-        records.credible_endpoints(1, standing, (|_| PeerName::from_u64(6), None), |_| true);
+    let ranked = records.credible_endpoints(1, standing, |_| PeerName::from_u64(6), None, |_| true);
     let names: String = ranked
         .iter()
         .map(|endpoint| endpoint.workload.name.as_str())
@@ -300,11 +299,12 @@ fn is_allowed(cluster: &ClusterObjects, from: &str, to: &str, port: &str) -> boo
 fn verdict(cluster: &ClusterObjects, from: &str, to: &str, port: &str) -> ConnectionVerdict {
     let mut world = world(cluster);
     cluster.add_services(&mut world);
-    let question = (from, to, port.parse().unwrap());
     let reply = crate::explain::check::<crate::PolicyError>(
         &world,
         &Default::default(),
-        question,
+        from,
+        to,
+        port.parse().unwrap(),
         &[],
         |_| unreachable!(),
     );

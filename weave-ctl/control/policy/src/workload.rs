@@ -322,6 +322,17 @@ pub(crate) fn check_value(text: &str) -> Result<(), PolicyError> {
 ///
 /// # Errors
 /// The rule that the label breaks.
+///
+/// # Examples
+/// ```
+/// use weave_policy::workload::parse_label;
+///
+/// let (key, value) = parse_label("example.com/tier=frontend")?;
+/// assert_eq!(key, "example.com/tier");
+/// assert_eq!(value, "frontend");
+/// assert!(parse_label("tier").is_err());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub fn parse_label(text: &str) -> Result<(String, String), PolicyError> {
     let (key, value) = text.split_once('=').ok_or(PolicyError::LabelWithoutValue)?;
     check_key(key)?;

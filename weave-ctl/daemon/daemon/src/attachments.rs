@@ -38,12 +38,12 @@ async fn list(
         endpoints.records(|record| wanted.states || !record.is_stopped()),
     );
     let stopped = async {
-        let Some(docker) = docker else {
+        let Some(docker) = &docker else {
             return Vec::new();
         };
         let listed = timeout(
             TIMEOUT,
-            weave_docker::plugin::stopped::list(&docker, &data_dir),
+            weave_docker::plugin::stopped::list(docker, &data_dir),
         )
         .await;
         listed.ok().and_then(Result::ok).unwrap_or_default()

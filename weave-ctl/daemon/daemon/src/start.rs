@@ -361,8 +361,13 @@ async fn run_once(
     let docker_status = docker.status();
 
     let is_ephemeral = host_key.is_ephemeral();
-    let secrets = (passwords.clone(), host_key);
-    let config = settings::node(&options, &initial, secrets, prepared.paths());
+    let config = settings::node(
+        &options,
+        &initial,
+        passwords.clone(),
+        host_key,
+        prepared.paths(),
+    );
     let mut node = Node::new(time_since(started), config, store.saved(saved.identity)?)
         .map_err(|error| store.damaged(&error))?;
 

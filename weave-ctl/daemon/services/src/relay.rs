@@ -24,7 +24,7 @@ use weave_policy::workload::Port;
 use weave_policy::world::World;
 use weave_sockets::{SocketClaim, SocketKey};
 
-use super::sessions::RelaySessionTable;
+use super::sessions::{RelayClient, RelaySessionTable};
 use weave_reconciler::policy::Enforced;
 
 /// First port of relays, above the kernel's default range for clients (`ip_local_port_range`).
@@ -142,9 +142,13 @@ impl Balancer {
             return None;
         }
 
+        let key = RelayClient {
+            port: self.frontend_port,
+            address: client,
+        };
         let (entry, evicted) = oneshot::channel();
         Some(RelaySession {
-            id: sessions().add((self.frontend_port, client), entry),
+            id: sessions().add(key, entry),
             frontend_port: self.frontend_port,
             client,
             target,
@@ -184,7 +188,11 @@ impl RelaySession {
 
 impl Drop for RelaySession {
     fn drop(&mut self) {
-        sessions().remove((self.frontend_port, self.client), self.id);
+        let key = RelayClient {
+            port: self.frontend_port,
+            address: self.client,
+        };
+        sessions().remove(key, self.id);
     }
 }
 

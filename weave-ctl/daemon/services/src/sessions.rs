@@ -3,8 +3,14 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Port of a service, and address of one of its clients.
-pub(super) type Client = (u16, IpAddr);
+/// Client of a service. The order of the fields sorts the clients of one service together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RelayClient {
+    /// Port of the service.
+    pub(super) port: u16,
+    /// Address of the client.
+    pub(super) address: IpAddr,
+}
 
 /// Sessions by client. When the table is full, a session is evicted: the busiest service is chosen,
 /// then its busiest client network, then the busiest address in that network, which loses its
@@ -13,24 +19,21 @@ pub(super) struct RelaySessionTable<T> {
     capacity: usize,
     /// Number of sessions so far, which is the latest ID.
     count: u64,
-    by_client: BTreeMap<(Client, u64), T>,
+    by_client: BTreeMap<(RelayClient, u64), T>,
     /// Numbers of sessions in each of the three [`groups`].
-    sizes: [BTreeMap<Client, usize>; 3],
+    sizes: [BTreeMap<RelayClient, usize>; 3],
 }
 
 /// Returns the keys of the three groups that a client belongs to: its service, its /24 or /64 subnet
 /// within that service, and its own address.
-fn groups((port, address): Client) -> [Client; 3] {
-    let network = match address {
+fn groups(client: RelayClient) -> [RelayClient; 3] {
+    let network: IpAddr = match client.address {
         IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() >> 8 << 8).into(),
         IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
     };
 
-    [
-        (port, Ipv4Addr::UNSPECIFIED.into()),
-        (port, network),
-        (port, address),
-    ]
+    [IpAddr::V4(Ipv4Addr::UNSPECIFIED), network, client.address]
+        .map(|address| RelayClient { address, ..client })
 }
 
 impl<T> RelaySessionTable<T> {
@@ -44,7 +47,7 @@ impl<T> RelaySessionTable<T> {
     }
 
     /// Adds a session, drops another if the table is full, and returns the ID of the new one.
-    pub(super) fn add(&mut self, client: Client, session: T) -> u64 {
+    pub(super) fn add(&mut self, client: RelayClient, session: T) -> u64 {
         if self.by_client.len() >= self.capacity
             && let Some((client, id)) = self.oldest_of_largest()
         {
@@ -60,7 +63,7 @@ impl<T> RelaySessionTable<T> {
         self.count
     }
 
-    fn oldest_of_largest(&self) -> Option<(Client, u64)> {
+    fn oldest_of_largest(&self) -> Option<(RelayClient, u64)> {
         let mut largest = *self.sizes[0].iter().max_by_key(|(_, size)| **size)?.0;
         for level in 1..3 {
             // The key of a group sorts directly before those of its members.
@@ -77,7 +80,7 @@ impl<T> RelaySessionTable<T> {
     }
 
     /// Drops a session, if it still exists.
-    pub(super) fn remove(&mut self, client: Client, id: u64) {
+    pub(super) fn remove(&mut self, client: RelayClient, id: u64) {
         if self.by_client.remove(&(client, id)).is_none() {
             return;
         }
@@ -106,11 +109,15 @@ mod tests {
 
         for flood in floods {
             let mut sessions = RelaySessionTable::new(10);
-            let client = (80, "fd00::1".parse().unwrap());
+            let client = RelayClient {
+                port: 80,
+                address: "fd00::1".parse().unwrap(),
+            };
             let mut ids = vec![sessions.add(client, ()), sessions.add(client, ())];
 
             for (port, address) in (0..100).map(flood) {
-                sessions.add((port, address.parse().unwrap()), ());
+                let address = address.parse().unwrap();
+                sessions.add(RelayClient { port, address }, ());
             }
             ids.push(sessions.add(client, ()));
 

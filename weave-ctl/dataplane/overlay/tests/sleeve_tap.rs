@@ -273,7 +273,7 @@ impl TapHost {
 
     /// Sends a frame in VXLAN from a neighbour's address. The VNI names destination and source
     /// peer.
-    async fn vxlan(&self, from: &'static str, (dst, src): (u16, u16), ttl: u32, frame: &[u8]) {
+    async fn vxlan(&self, from: &'static str, dst: u16, src: u16, ttl: u32, frame: &[u8]) {
         let vni = (u32::from(dst) << 12 | u32::from(src)) << 8;
         let packet = [&[8, 0, 0, 0][..], &vni.to_be_bytes(), frame].concat();
         self.ns
@@ -426,7 +426,7 @@ async fn frames_pass_the_tap_unchanged() {
 
     // A neighbour on the fast path sends a frame for a peer on sleeve.
     let relayed = frame(MAC_B, [2, 0, 0, 0, 0, 0xd], "relayed");
-    host.vxlan("127.0.0.1", (B, NEIGHBOUR), 64, &relayed).await;
+    host.vxlan("127.0.0.1", B, NEIGHBOUR, 64, &relayed).await;
     assert_eq!(host.read(), with_prefix(0, B, NEIGHBOUR, &relayed));
 
     for (vid, src) in [(A, [2, 0, 0, 0, 0, 1]), (0x999, [2, 0, 0, 0, 0, 2])] {
@@ -462,7 +462,7 @@ async fn broadcasts_from_an_unexpected_neighbour_are_not_relayed() {
     let socket = host.socket().await;
     let flood = |text| frame([0xff; 6], MAC_B, text);
     let check_delivered = async |text, from, ttl| {
-        host.vxlan(from, (A, B), ttl, &flood(text)).await;
+        host.vxlan(from, A, B, ttl, &flood(text)).await;
         assert_eq!(
             receive(&socket),
             flood(text),

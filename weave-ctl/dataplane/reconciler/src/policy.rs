@@ -319,12 +319,14 @@ impl KernelPolicy {
     /// Answers `weave policy check`.
     ///
     /// # Errors
-    /// Fails if the question names no container, or if the kernel cannot be asked.
+    /// Fails if `from` or `to` names no container, or if the kernel cannot be asked.
     pub async fn check(
         &self,
         world: &World,
         networks: &weave_types::network::Networks,
-        question: (&str, &str, Port),
+        from: &str,
+        to: &str,
+        port: Port,
         forwarded: &[ForwardedConnection],
     ) -> Result<ConnectionVerdict, RequestError> {
         let mut state = self.state.lock().await;
@@ -334,7 +336,7 @@ impl KernelPolicy {
                 .map_err(|error| one_line(&error)),
             None => Ok(Verdict::OPEN),
         };
-        block_in_place(|| explain::check(world, networks, question, forwarded, ask))
+        block_in_place(|| explain::check(world, networks, from, to, port, forwarded, ask))
             .map_err(RequestError::bad)
     }
 }
@@ -355,10 +357,18 @@ async fn exits(nl: &Netlink, bridge: &str) -> Result<Vec<Exit>, NetError> {
             None => has_ipvs && link.index != bridge.index && link.name != "lo",
         });
 
-    let others = others.map(|link| (Hook::Exit, link.index, link.name));
-    Ok(others
-        .chain([(Hook::ToHost, bridge.index, bridge.name.clone())])
-        .collect())
+    let others = others.map(|link| Exit {
+        hook: Hook::Exit,
+        ifindex: link.index,
+        name: link.name,
+    });
+    let to_host = Exit {
+        hook: Hook::ToHost,
+        ifindex: bridge.index,
+        name: bridge.name.clone(),
+    };
+
+    Ok(others.chain([to_host]).collect())
 }
 
 impl EnforcementState {
@@ -610,7 +620,7 @@ impl EnforcementState {
 
         if !world.has_rules() {
             let ports = ports.values().map(|port| &port.name);
-            enforcer.disable(ports.chain(exits.iter().map(|(_, _, name)| name)))?;
+            enforcer.disable(ports.chain(exits.iter().map(|exit| &exit.name)))?;
         } else {
             let flag = |is_set, flag| if is_set { flag } else { 0 };
             flags = Settings::ENABLED

@@ -34,7 +34,8 @@ use crate::routes::Routes;
 /// containers get veth pairs.
 pub(crate) fn complete(
     node: &NodeReport,
-    (config, now): (&Config, Now),
+    config: &Config,
+    now: Now,
     overlays: &Overlays,
     routes: &Routes,
     veth: Option<&str>,

@@ -382,9 +382,17 @@ impl PreparedHost {
         let driver = PathDriver::new(Arc::clone(host), &self.overlays)?;
         let watcher = KernelWatcher::open(host.nl.ns()).await?;
 
-        let parts = (self.overlays, self.esp, self.paths.mtu.bytes());
+        let mtu = self.paths.mtu.bytes();
         let ports = Ports::new(Box::new(on_deleted));
-        let mut worker = Worker::new(Arc::clone(host), parts, ports, dns.clone(), started);
+        let mut worker = Worker::new(
+            Arc::clone(host),
+            self.overlays,
+            self.esp,
+            mtu,
+            ports,
+            dns.clone(),
+            started,
+        );
         worker.start().await;
 
         let mut others = JoinSet::new();

@@ -190,7 +190,7 @@ impl Tunnels {
             is_activated: false,
             is_worn: false,
         };
-        let mut tunnel = Tunnel::new(now, (new.remote, slot));
+        let mut tunnel = Tunnel::new(now, Selector::new(new.remote, slot));
         tunnel.states = add_states(&self.xfrm, &session, inbound, self.own_name, announced)?;
         tunnel.session = Some(session);
 
@@ -222,7 +222,7 @@ impl Tunnels {
         let selector = tunnel.selector;
         // Never install a key twice, as its nonces would repeat.
         if session.is_activated {
-            return Ok((!tunnel.spis.is_empty()).then_some(selector.1));
+            return Ok((!tunnel.spis.is_empty()).then_some(selector.slot));
         }
         session.is_activated = true;
 
@@ -241,7 +241,7 @@ impl Tunnels {
         let written = set_policies(&self.xfrm, tunnel);
         self.table.take_over(now, selector, owner);
         written?;
-        Ok(Some(selector.1))
+        Ok(Some(selector.slot))
     }
 
     /// Closes the tunnels of a session. They remain while next hops use them.

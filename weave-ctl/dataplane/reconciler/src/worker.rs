@@ -165,7 +165,9 @@ impl Worker {
     /// worker and node, so that both wake up together.
     pub(crate) fn new(
         host: Arc<SharedHost>,
-        (overlays, esp, mtu): (Overlays, EspManager, u32),
+        overlays: Overlays,
+        esp: EspManager,
+        mtu: u32,
         ports: Ports,
         dns: Option<weave_dns_server::server::DnsServerHandle>,
         started: Instant,
@@ -402,13 +404,8 @@ impl Worker {
         let unallowed = allowed
             .map(|allowed| crate::report::unallowed(node, &self.overlays, &allowed, &networks));
 
-        let mut report = crate::report::complete(
-            node,
-            (&host.config, now),
-            &self.overlays,
-            &self.routes,
-            veth,
-        );
+        let mut report =
+            crate::report::complete(node, &host.config, now, &self.overlays, &self.routes, veth);
         report.fast_datapath.get_or_insert_default().refusals = refusals;
         if let Some(process) = &mut report.process {
             process.problems.extend(self.failures.current());

@@ -388,7 +388,8 @@ impl NodeHandle {
     /// If the name is refused, or the disk fails.
     pub async fn add_name(
         &self,
-        (owner, scope): (&OwnerId, Option<&NameScope>),
+        owner: &OwnerId,
+        scope: Option<&NameScope>,
         addr: IpAddr,
         name: &str,
         if_removed: IfRemoved,

@@ -266,7 +266,8 @@ pub async fn perform_handshake(
 pub async fn negotiate(
     stream: impl Into<ByteStream>,
     ours: &PeerFeatures,
-    (password, previous): (Option<&Password>, Option<&Password>),
+    password: Option<&Password>,
+    previous: Option<&Password>,
     credentials: Option<&Credentials>,
     node_key: Option<&SecretKey>,
     direction: Direction,

@@ -31,7 +31,7 @@ fn applicant() -> Applicant {
 async fn the_recorded_sample_of_the_handshake_is_accepted() {
     let mut sample = Sample::open(&format!("protocol-{}/handshake", DIALECT.1));
     let key = SecretKey::from(Hex([1; 32]));
-    let roster = Roster::create(&Hex([2; 32]).into(), (key.public(), applicant())).unwrap();
+    let roster = Roster::create(&Hex([2; 32]).into(), key.public(), applicant()).unwrap();
     let hello = serde_json::to_string(&Hello::Member(roster.chain(key.public()))).unwrap();
     let messages = [
         sample.recorded("hello", &hello).into_bytes(),
@@ -81,7 +81,8 @@ async fn the_recorded_sample_of_the_handshake_is_accepted() {
     let listener = negotiate(
         accepted,
         &ours,
-        (None, None),
+        None,
+        None,
         Some(&credentials),
         None,
         Direction::Inbound,

@@ -166,7 +166,8 @@ async fn both_passwords_are_accepted_during_a_change() {
             negotiate(
                 a,
                 &ours,
-                (Some(&passwords.current), passwords.previous.as_ref()),
+                Some(&passwords.current),
+                passwords.previous.as_ref(),
                 None,
                 None,
                 Direction::Inbound
@@ -522,7 +523,7 @@ fn creator(number: u8) -> Credentials {
         name: features(1).name,
         nickname: String::new(),
     };
-    let roster = Roster::create(&Hex([!number; 32]).into(), (key.public(), host)).unwrap();
+    let roster = Roster::create(&Hex([!number; 32]).into(), key.public(), host).unwrap();
     Credentials::new(key, roster)
 }
 
@@ -535,14 +536,7 @@ async fn both_ends_of_tls_get_the_same_new_key() {
     for _ in 0..2 {
         let (a, b) = pair().await;
         let end = |stream, direction| {
-            negotiate(
-                stream,
-                &features,
-                (None, None),
-                Some(&ours),
-                None,
-                direction,
-            )
+            negotiate(stream, &features, None, None, Some(&ours), None, direction)
         };
 
         let ((mut a, _), (mut b, _)) =
@@ -599,7 +593,8 @@ async fn a_stranger_inside_tls_is_told_only_that_it_is_refused() {
         negotiate(
             a,
             &features,
-            (None, None),
+            None,
+            None,
             Some(&ours),
             None,
             Direction::Inbound

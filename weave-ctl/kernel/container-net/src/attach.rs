@@ -1,8 +1,8 @@
 //! Attaches a container to the bridge with a pair of interfaces (control.md 4.5).
 //!
-//! [`attach`] takes an [`AttachRequest`], creates the pair if it is missing, and adds the addresses
-//! and routes that it lacks. The port's identity is stored, and the caller admits the port, before
-//! any new address can be used.
+//! [`attach`] takes an [`AttachRequest`], creates the pair if it is missing, and adds any missing
+//! addresses and routes. Before the container can use a new address, the permitted addresses are
+//! recorded on its bridge port, and the caller gets a chance to reject the port.
 
 use std::os::fd::AsFd;
 use std::os::fd::AsRawFd;
@@ -24,8 +24,8 @@ use weave_netlink::{Mac, NetError, Netlink, Netns, arp, driver, underlay};
 use weave_types::address::IpNetwork;
 use weave_types::sources::Sources;
 
-/// Prefix of the temporary name that Weave Net gave the container end. Error messages still contain
-/// that name.
+/// Prefix of the temporary name that Weave Net gave the container end. weave creates no device with
+/// this name, and only uses it in error messages.
 const GUEST_END: &str = "vethwepg";
 /// Maximum time to wait until a new interface carries traffic.
 const PORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -36,18 +36,18 @@ const INTERFACE: &str = "ethwe";
 /// Settings of a container's interface that are fixed when it is created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Interface {
-    /// Name in the container.
+    /// Name of the interface in the container.
     pub name: String,
     /// Ethernet address of the container end; `None` for a random one.
     pub mac: Option<Mac>,
-    /// Ethernet address that others see in its place.
+    /// Ethernet address that replaces `mac` on the bridge, if the port translates addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub substitute_mac: Option<Mac>,
     /// MTU of the container end, in bytes; 0 for the MTU of the bridge.
     pub mtu: u32,
     /// Whether the bridge may send frames of the container back to it.
     pub hairpin: bool,
-    /// Whether to accept multicast only from the subnets of the addresses. Installing the filter is
+    /// Whether to accept multicast only from the interface's own subnets. Installing this filter is
     /// the slowest step of attaching.
     pub multicast_filter: bool,
     /// Routes through the interface.
@@ -73,9 +73,9 @@ impl Default for Interface {
 pub struct AttachRequest<'a> {
     /// Network namespace of the container.
     pub ns: &'a Netns,
-    /// Name of the host end.
+    /// Name of the pair's host end, which becomes a port of the bridge.
     pub port: &'a str,
-    /// Container end.
+    /// Settings of the pair's container end.
     pub interface: Interface,
     /// Addresses to add. The IPv6 addresses derived from them ([`ipv6`]) are added too. Addresses
     /// that the interface already has are kept.
@@ -90,8 +90,10 @@ pub struct AttachRequest<'a> {
     pub sources: Sources,
 }
 
-/// Attaches a container to the bridge. Idempotent. `admit` gets the container's port before the
-/// container can use its new addresses, and may refuse it.
+/// Attaches a container to the bridge. Repeating the call is harmless.
+///
+/// `admit` is called with the container's port before the container can use its new addresses. If
+/// it returns an error, the attachment fails.
 ///
 /// # Errors
 /// If the bridge is missing or the kernel refuses a change. A pair created by this call is removed
@@ -127,18 +129,18 @@ pub async fn attach<E: From<NetError>, F: Future<Output = Result<(), E>>>(
         && created
         && let Ok(link) = nl.link(request.port).await
     {
-        // The first error is reported; an error of the cleanup is ignored.
+        // Delete the half-configured pair, but report the original error even if that fails.
         let _ = nl.delete(&link).await;
     }
 
     result
 }
 
-/// Works like [`attach`] on a pair that a container runtime owns, and so creates none.
+/// Works like [`attach`], but never creates a pair. This is for pairs that a container runtime owns.
 ///
 /// # Errors
-/// [`NetError::NotAttached`] if the container doesn't have its end, or loses it meanwhile.
-/// Otherwise as [`attach`].
+/// [`NetError::NotAttached`] if the container end is missing, or disappears during the call.
+/// Otherwise fails like [`attach`].
 pub async fn reconfigure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     nl: &Netlink,
     request: &AttachRequest<'_>,
@@ -187,9 +189,10 @@ impl ContainerPair {
     }
 }
 
-/// Creates the pair, with the container end in its namespace under its final name. The host end
-/// counts as unfinished until it is configured, so that nothing else brings it up, and the daemon
-/// after a crash deletes it.
+/// Creates the pair, with the container end in its namespace under its final name.
+///
+/// The host end is marked as unfinished until it is configured. That keeps other tasks from
+/// bringing it up, and lets the daemon delete it after a crash.
 async fn create_pair(
     nl: &Netlink,
     request: &AttachRequest<'_>,
@@ -202,28 +205,44 @@ async fn create_pair(
         .append_extra_attribute(LinkAttribute::NetNsFd(request.ns.as_fd().as_raw_fd()));
     let guest_end = port.replace(HOST_END, GUEST_END);
 
-    pair::create(
-        nl,
-        bridge,
-        (port, &guest_end),
-        guest,
-        *mac,
-        UNFINISHED_GROUP,
-    )
-    .await
+    pair::create(nl, bridge, port, &guest_end, guest, *mac, UNFINISHED_GROUP).await
 }
 
-/// Configures both ends of the pair and adds the missing addresses and routes. `created`: whether
-/// the pair is new.
+/// The addresses of a container's interface, including those that are about to be added.
+struct AddressPlan {
+    /// All addresses that the interface will have.
+    current: Vec<IpNetwork>,
+    /// The requested addresses that the interface doesn't have yet.
+    added: Vec<IpNetwork>,
+}
+
+impl AddressPlan {
+    /// Plans to add each `requested` address that is not among the `current` ones.
+    fn new(mut current: Vec<IpNetwork>, requested: &[IpNetwork]) -> Self {
+        let mut added = Vec::new();
+        for address in requested {
+            if !current.iter().any(|known| known.ip() == address.ip()) {
+                current.push(*address);
+                added.push(*address);
+            }
+        }
+
+        Self { current, added }
+    }
+}
+
+/// Configures both ends of the pair and adds the missing addresses and routes. `created` is true if
+/// the caller has just created the pair.
 async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     nl: &Netlink,
     guest: &Netlink,
     request: &AttachRequest<'_>,
     bridge: &Link,
-    ContainerPair { host, guest: link }: &ContainerPair,
+    ends: &ContainerPair,
     created: bool,
     admit: impl FnOnce(Link) -> F,
 ) -> Result<(), E> {
+    let ContainerPair { host, guest: link } = ends;
     let range = if ipv6::is_mtu_sufficient(request.interface.mtu) {
         ipv6::range_of(bridge)
     } else {
@@ -232,60 +251,19 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     let addrs = &ipv6::complete(range, &request.addrs);
 
     if created {
-        apply_kernel_settings(nl, host, guest, link).await?;
-        if addrs.iter().any(IpNetwork::is_ipv6) {
-            guest
-                .ns()
-                .sysctl(vec![ipv6::enable_setting(&link.name)])
-                .await?;
-        }
-
-        bridge::set_hairpin(nl, host, request.interface.hairpin).await?;
+        prepare_new_pair(nl, guest, ends, request, addrs).await?;
     }
     bandwidth::set(nl, host, request.limits).await?;
 
-    let known = host.identity();
-    let mut current = if created {
+    let present = if created {
         Vec::new()
     } else {
         guest.all_addresses_in(None, link.index).await?
     };
-    let mut added = Vec::new();
-    for address in addrs {
-        if !current.iter().any(|known| known.ip() == address.ip()) {
-            current.push(*address);
-            added.push(*address);
-        }
-    }
-
-    let identity = match &known {
-        // Addresses that are neither stored nor requested were added by the container itself, and
-        // are not permitted.
-        Some(known) => known.with(addrs.iter().map(IpNetwork::ip)),
-        None => PortIdentity::new(
-            link.mac.unwrap_or_default(),
-            current.iter().map(IpNetwork::ip),
-        )
-        .seen_as(request.interface.substitute_mac),
-    };
-    let identity = identity.allowing(request.sources.clone());
-    current.retain(|address| identity.has(address.ip()));
-
-    // An interface without a stored identity, as Weave Net leaves it, gets one only with a new
-    // address or source.
-    let is_unrestricted =
-        known.is_none() && !created && added.is_empty() && request.sources == Sources::None;
-    if !is_unrestricted && known.as_ref() != Some(&identity) {
-        identity.write(nl, host.index).await?;
-    }
-
-    let mut port = host.clone();
-    if is_unrestricted {
-        port.alias = None;
-    } else {
-        identity.apply_to(&mut port);
-    }
+    let mut plan = AddressPlan::new(present, addrs);
+    let port = store_identity(nl, ends, request, addrs, &mut plan, created).await?;
     admit(port).await?;
+    let AddressPlan { current, added } = plan;
 
     if request.interface.multicast_filter && (created || !added.is_empty()) {
         multicast::accept_only_from(guest.ns(), &link.name, &current).await;
@@ -303,16 +281,7 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
 
     if !added.is_empty() {
         if created {
-            // The bridge drops the announcement as long as the new port is not in the state
-            // "forwarding".
-            wait_until(|| async {
-                Ok(nl
-                    .link(&host.name)
-                    .await?
-                    .port
-                    .is_none_or(|port| port.forwarding))
-            })
-            .await?;
+            wait_until_forwarding(nl, host).await?;
         }
         let addresses = added.iter().map(IpNetwork::ip).collect();
         arp::announce(guest.ns(), link, addresses).await?;
@@ -320,15 +289,10 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
 
     if created {
         add_routes(guest, link, &request.interface.routes, &added).await?;
-
-        // The kernel activates IPv6 addresses in the background, and drops packets to them until
-        // then.
-        for address in added.iter().filter(|address| address.is_ipv6()) {
-            wait_until(|| async { Ok(underlay::is_local(guest, address.ip()).await) }).await?;
-        }
+        wait_until_ipv6_is_active(guest, &added).await?;
     }
     if request.multicast_route {
-        // Added last, because programs that wait for the network wait for this route.
+        // Add this route last: programs that wait for the network take it as the sign of readiness.
         routes::add(guest, link, Route::MULTICAST).await?;
     }
 
@@ -340,6 +304,87 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     Ok(())
 }
 
+/// Applies the settings that a pair needs only once, right after its creation.
+async fn prepare_new_pair(
+    nl: &Netlink,
+    guest: &Netlink,
+    ends: &ContainerPair,
+    request: &AttachRequest<'_>,
+    addrs: &[IpNetwork],
+) -> Result<(), NetError> {
+    apply_kernel_settings(nl, &ends.host, guest, &ends.guest).await?;
+    if addrs.iter().any(IpNetwork::is_ipv6) {
+        guest
+            .ns()
+            .sysctl(vec![ipv6::enable_setting(&ends.guest.name)])
+            .await?;
+    }
+
+    bridge::set_hairpin(nl, &ends.host, request.interface.hairpin).await
+}
+
+/// Records on the host end which source addresses the container may use, and returns an updated
+/// snapshot of that port. Addresses that are not permitted are dropped from `plan.current`.
+async fn store_identity(
+    nl: &Netlink,
+    ends: &ContainerPair,
+    request: &AttachRequest<'_>,
+    addrs: &[IpNetwork],
+    plan: &mut AddressPlan,
+    created: bool,
+) -> Result<Link, NetError> {
+    let known = ends.host.identity();
+    let identity = match &known {
+        // Permit only stored and requested addresses. The container has added any others itself.
+        Some(known) => known.with(addrs.iter().map(IpNetwork::ip)),
+        None => PortIdentity::new(
+            ends.guest.mac.unwrap_or_default(),
+            plan.current.iter().map(IpNetwork::ip),
+        )
+        .seen_as(request.interface.substitute_mac),
+    };
+    let identity = identity.allowing(request.sources.clone());
+    plan.current.retain(|address| identity.has(address.ip()));
+
+    // Ports that Weave Net has created have no stored identity. Leave such a port unrestricted
+    // unless the request adds an address or allows additional sources.
+    let is_unrestricted =
+        known.is_none() && !created && plan.added.is_empty() && request.sources == Sources::None;
+    if !is_unrestricted && known.as_ref() != Some(&identity) {
+        identity.write(nl, ends.host.index).await?;
+    }
+
+    let mut port = ends.host.clone();
+    if is_unrestricted {
+        port.alias = None;
+    } else {
+        identity.apply_to(&mut port);
+    }
+    Ok(port)
+}
+
+/// Waits until a new port is in the state "forwarding". Before that, the bridge would drop the
+/// announcements of the container's addresses.
+async fn wait_until_forwarding(nl: &Netlink, host: &Link) -> Result<(), NetError> {
+    wait_until(|| async {
+        Ok(nl
+            .link(&host.name)
+            .await?
+            .port
+            .is_none_or(|port| port.forwarding))
+    })
+    .await
+}
+
+/// Waits until the IPv6 addresses in `added` are usable. The kernel activates them in the
+/// background, and drops packets to them until then.
+async fn wait_until_ipv6_is_active(guest: &Netlink, added: &[IpNetwork]) -> Result<(), NetError> {
+    for address in added.iter().filter(|address| address.is_ipv6()) {
+        wait_until(|| async { Ok(underlay::is_local(guest, address.ip()).await) }).await?;
+    }
+    Ok(())
+}
+
 /// Adds routes to a new interface with these addresses.
 async fn add_routes(
     guest: &Netlink,
@@ -347,7 +392,7 @@ async fn add_routes(
     wanted: &[Route],
     addresses: &[IpNetwork],
 ) -> Result<(), NetError> {
-    // A route cannot be added to an interface without an address of its family.
+    // Skip routes of an address family in which the interface has no address: adding them fails.
     let mut usable = wanted.to_vec();
     usable.retain(|route| {
         addresses
@@ -368,8 +413,8 @@ async fn apply_kernel_settings(
     guest: &Netlink,
     link: &Link,
 ) -> Result<(), NetError> {
-    // The host end needs no IPv6. Its address and routes would make each further interface slower
-    // to add.
+    // Disable IPv6 on the host end. It isn't needed, and every link-local address and route on the
+    // host makes the next interface slower to add.
     let directory = format!("net/ipv6/conf/{}", host.name);
     let of_host = vec![
         (format!("{directory}/accept_ra"), "0"),
@@ -383,8 +428,8 @@ async fn apply_kernel_settings(
     pair::limit_packet_size(guest, link).await
 }
 
-/// Gives a pair that Weave Net has made the settings of a new one. `ns` is the network namespace of
-/// its container.
+/// Updates a pair that Weave Net has created to the settings that weave gives new pairs. `ns` is
+/// the network namespace of its container.
 ///
 /// # Errors
 /// [`NetError::NotAttached`] if the container doesn't have its end. Also fails if the kernel
@@ -396,8 +441,8 @@ pub async fn update_inherited_pair(nl: &Netlink, port: &Link, ns: &Netns) -> Res
 
     apply_kernel_settings(nl, &pair.host, &guest, &pair.guest).await?;
 
-    // Weave Net turns the offload off unless it has Open vSwitch, which makes the container several
-    // times slower.
+    // Turn checksum offload back on. Weave Net disables it when running without Open vSwitch,
+    // which makes the container's traffic several times slower.
     let name = pair.guest.name;
     let enabled = ns
         .run(move || driver::set_checksum_offload(&name, true))
@@ -410,7 +455,7 @@ pub async fn update_inherited_pair(nl: &Netlink, port: &Link, ns: &Netns) -> Res
     })
 }
 
-/// Waits until the kernel has completed a change of a new interface, or for [`PORT_TIMEOUT`].
+/// Polls `is_done` until it returns true, but for at most [`PORT_TIMEOUT`].
 async fn wait_until<F: Future<Output = Result<bool, NetError>>>(
     is_done: impl Fn() -> F,
 ) -> Result<(), NetError> {

@@ -1,4 +1,8 @@
 //! Lists and aborts the TCP and UDP connections of containers, through `sock_diag(7)`.
+//!
+//! `list` describes the connected sockets in the network namespace of the calling thread, including
+//! which end opened each connection, and `abort` closes a selection of them. `count` is a cheap
+//! estimate that doesn't list anything.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,13 +16,13 @@ use weave_netlink::raw_netlink::ignore_errno;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
-/// Attribute with a `struct tcp_info`.
+/// Type of the netlink attribute that contains a `struct tcp_info`.
 const INET_DIAG_INFO: u16 = 2;
 const TCP_ESTABLISHED: u8 = 1;
 const TCP_SYN_SENT: u8 = 2;
 const TCP_TIME_WAIT: u8 = 6;
 const TCP_CLOSE_WAIT: u8 = 8;
-/// Set of states, with one bit for each.
+/// Bit mask of the socket states to query: all except `TIME_WAIT`.
 const LIVE: u32 = !(1 << TCP_TIME_WAIT);
 
 /// `struct inet_diag_sockid`: ports, addresses, interface and cookie.
@@ -33,27 +37,38 @@ pub struct SocketConnection {
     pub local: SocketAddr,
     /// Address and port of the other end.
     pub remote: SocketAddr,
-    /// Whether the remote end opened the connection. If the TCP counters are inconclusive, this is
-    /// assumed if the local port has a listener, or if only the remote port is ephemeral.
+    /// Whether the remote end opened the connection. This is derived from the TCP counters. If they
+    /// are inconclusive, it is true if the local port has a listener, or if only the remote port
+    /// is ephemeral.
     pub is_accepted: bool,
     family: u8,
     id: SocketId,
+}
+
+/// A socket as the kernel lists it, whether it is connected or listening.
+struct ListedSocket {
+    local: SocketAddr,
+    remote: SocketAddr,
+    family: u8,
+    id: SocketId,
+    /// Whether the remote end opened the connection, or `None` if the TCP counters don't tell.
+    is_accepted: Option<bool>,
 }
 
 /// Aborts connections in the namespace of the calling thread. Their processes get `ECONNABORTED`,
 /// and the remote ends of TCP connections get a reset.
 ///
 /// # Errors
-/// `EOPNOTSUPP` if the kernel lacks `CONFIG_INET_DIAG_DESTROY`.
+/// `EOPNOTSUPP` if the kernel was built without `CONFIG_INET_DIAG_DESTROY`.
 pub fn abort(connections: &[SocketConnection]) -> io::Result<()> {
     let socket = netlink_sys::Socket::new(NETLINK_SOCK_DIAG)?;
     connections.iter().try_for_each(|connection| {
-        let request = (SOCK_DESTROY, NLM_F_ACK);
         exchange(
             &socket,
-            request,
-            [connection.family, connection.protocol],
-            LIVE,
+            SOCK_DESTROY,
+            NLM_F_ACK,
+            connection.family,
+            connection.protocol,
             &connection.id,
         )
         .map(drop)
@@ -61,7 +76,7 @@ pub fn abort(connections: &[SocketConnection]) -> io::Result<()> {
 }
 
 /// Returns the number of TCP and UDP sockets and of tracked flows in the namespace of the calling
-/// thread, without listing them. A counter that this kernel lacks adds nothing.
+/// thread, without listing them. Counters that this kernel doesn't provide count as zero.
 #[must_use]
 pub fn count() -> usize {
     let statistics = read_or_empty("/proc/thread-self/net/sockstat")
@@ -71,8 +86,8 @@ pub fn count() -> usize {
         .parse()
         .unwrap_or(0);
 
-    // Such a line is "TCP: inuse 4 orphan 0 tw 2 alloc 9 mem 1". The other numbers are those of all
-    // namespaces.
+    // A line looks like "TCP: inuse 4 orphan 0 tw 2 alloc 9 mem 1". Add up only `inuse` and `tw`,
+    // because the other numbers cover all namespaces.
     for line in statistics
         .lines()
         .filter(|line| line.starts_with("TCP") || line.starts_with("UDP"))
@@ -95,7 +110,7 @@ fn read_or_empty(path: &str) -> String {
 /// Returns the connections in the namespace of the calling thread.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// Fails if the sockets or the range of ephemeral ports cannot be read.
 pub fn list() -> io::Result<Vec<SocketConnection>> {
     let socket = netlink_sys::Socket::new(NETLINK_SOCK_DIAG)?;
     let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")?;
@@ -103,31 +118,45 @@ pub fn list() -> io::Result<Vec<SocketConnection>> {
 
     let mut connections = Vec::new();
     for protocol in [TCP, UDP] {
-        let mut sockets = Vec::new();
+        let mut sockets: Vec<ListedSocket> = Vec::new();
         for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
-            let request = (SOCK_DIAG_BY_FAMILY, NLM_F_DUMP);
-            let ids = exchange(&socket, request, [family, protocol], LIVE, &[0; _])?;
-            sockets.extend(
-                ids.into_iter()
-                    .map(|(id, is_accepted)| (ends(family, &id), family, id, is_accepted)),
-            );
+            let ids = exchange(
+                &socket,
+                SOCK_DIAG_BY_FAMILY,
+                NLM_F_DUMP,
+                family,
+                protocol,
+                &[0; _],
+            )?;
+            for (id, is_accepted) in ids {
+                let [local, remote] = ends(family, &id);
+                sockets.push(ListedSocket {
+                    local,
+                    remote,
+                    family,
+                    id,
+                    is_accepted,
+                });
+            }
         }
 
-        let listeners = sockets.extract_if(.., |([_, remote], ..)| remote.port() == 0);
-        let listeners: BTreeSet<u16> = listeners.map(|([local, _], ..)| local.port()).collect();
-        for ([local, remote], family, id, is_accepted) in sockets {
+        let listeners = sockets.extract_if(.., |listed| listed.remote.port() == 0);
+        let listeners: BTreeSet<u16> = listeners.map(|listed| listed.local.port()).collect();
+
+        for listed in sockets {
+            let ListedSocket { local, remote, .. } = listed;
             let has_client_port =
                 matches!(range[..], [first, last] if (first..=last).contains(&local.port()));
             let looks_accepted = listeners.contains(&local.port())
                 || (!has_client_port && remote.port() >= FIRST_CLIENT_PORT);
-            let is_accepted = is_accepted.unwrap_or(looks_accepted);
+            let is_accepted = listed.is_accepted.unwrap_or(looks_accepted);
             connections.push(SocketConnection {
                 protocol,
                 local,
                 remote,
                 is_accepted,
-                family,
-                id,
+                family: listed.family,
+                id: listed.id,
             });
         }
     }
@@ -186,18 +215,19 @@ fn is_accepted(message: &[u8]) -> Option<bool> {
     }
 }
 
-/// Sends a `struct inet_diag_req_v2`, and returns the sockets in the response, each with
-/// [`is_accepted`].
+/// Sends a `struct inet_diag_req_v2`, and returns the ID of each socket in the response together
+/// with the result of [`is_accepted`] for it.
 fn exchange(
     socket: &netlink_sys::Socket,
-    (kind, flags): (u16, u16),
-    [family, protocol]: [u8; 2],
-    states: u32,
+    kind: u16,
+    flags: u16,
+    family: u8,
+    protocol: u8,
     id: &SocketId,
 ) -> io::Result<Vec<(SocketId, Option<bool>)>> {
     let body = [
         &[family, protocol, 1 << (INET_DIAG_INFO - 1), 0][..],
-        &states.to_ne_bytes(),
+        &LIVE.to_ne_bytes(),
         id,
     ]
     .concat();
@@ -211,6 +241,7 @@ fn exchange(
         },
     );
 
-    // The socket has been closed meanwhile, or the kernel lacks the protocol.
+    // Ignore the errors for a socket that has been closed in the meantime, and for a protocol that
+    // the kernel doesn't support.
     ignore_errno(ignore_errno(done, libc::ENOENT), libc::ESTALE).map(|()| ids)
 }

@@ -6,7 +6,7 @@ use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// Maximum file size, in bytes. Longer files were written neither by weave nor by Docker.
+/// Maximum file size, in bytes. Neither weave nor Docker writes files this large, so they are refused.
 const MAX_LENGTH: u64 = 64 * 1024;
 
 /// Reads a file.
@@ -36,8 +36,8 @@ pub(super) fn write(path: &Path, text: &str) -> io::Result<Metadata> {
     file.metadata()
 }
 
-/// Opens a regular file and follows no symbolic link, as other users may be able to write to the
-/// directory.
+/// Opens a regular file without following a symbolic link, because other users may be able to
+/// write to the directory.
 fn open(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
     let file = options
         .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)

@@ -1,11 +1,13 @@
-//! The nftables table `inet weave-guard` inside a container with rules. It closes the two ways out
-//! that no filter at a port can (control.md 6.9):
+//! The nftables table `inet weave-guard`, which weave installs inside each container that is
+//! subject to policy rules. It blocks two ways out that filters on the host's ports can't see
+//! (control.md 6.9):
 //!
 //! - An interface that a runtime adds later has no filter until the daemon has seen it.
 //! - Docker's DNS server listens inside the container, but may send its queries from the host.
 //!
-//! The table has no owner, so it needs no daemon. The messages are built here because a container's
-//! start waits for them.
+//! `ContainerGuard` describes the contents of the table. The table is not owned by a process, so it
+//! stays in force without the daemon. This module builds the netlink messages itself instead of
+//! running `nft`, because a starting container has to wait for them.
 
 use std::collections::BTreeSet;
 
@@ -21,18 +23,19 @@ use weave_types::EMBEDDED_DNS;
 use crate::{namespaces, plugin_pair, secondary};
 
 const TABLE: &str = "weave-guard";
-/// Maximum number of interfaces in a rule. The kernel allows 128 expressions.
+/// Maximum number of interfaces listed in one rule. The kernel allows 128 expressions per rule.
 const MAX_INTERFACES: usize = 100;
-/// Type of the ICMPv6 message (RFC 4861 section 4.4).
+/// ICMPv6 message type of a neighbour advertisement (RFC 4861 section 4.4).
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 
-/// Function of having the table exactly while the container has rules.
+/// The effect and the advice to report if the table cannot be installed or removed in a container.
 pub const FEATURE: ContainerFeature = ContainerFeature {
     effect: "interfaces that Docker adds later may be open or closed regardless of network policy",
     advice: "check that the kernel has nftables, and restart the container",
 };
 
-/// Base chain, with the `NFT_META_*` keys of the interface that its packets use.
+/// A base chain of the table. The `interface_*` fields are the `NFT_META_*` keys that read the
+/// packet's input or output interface, whichever applies at this hook.
 struct GuardChain {
     name: &'static str,
     hook: u32,
@@ -56,20 +59,21 @@ const POSTROUTING: GuardChain = GuardChain {
     interface_group: 22,
 };
 
-/// Content of the table.
+/// The settings from which the rules of a container's guard table are built.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContainerGuard {
     /// Indices of the interfaces that may carry packets besides weave's own.
     pub interfaces: BTreeSet<u32>,
-    /// Whether unknown interfaces of any name are closed.
+    /// Whether to block all unknown interfaces. If false, only unknown interfaces with names like
+    /// those of a runtime (`eth…`) are blocked.
     pub is_sandbox: bool,
-    /// Whether Docker's DNS server gets no queries. Those that are redirected to WeaveDNS are not
-    /// affected.
+    /// Whether to drop queries to Docker's embedded DNS server. Queries that are redirected to
+    /// WeaveDNS are not affected.
     pub limits_lookups: bool,
 }
 
 impl ContainerGuard {
-    /// Closes all interfaces except weave's own.
+    /// A guard that blocks all interfaces except weave's own and loopback.
     pub const CLOSED: Self = Self {
         interfaces: BTreeSet::new(),
         is_sandbox: true,
@@ -79,7 +83,7 @@ impl ContainerGuard {
     /// Creates or replaces the table, in one transaction.
     ///
     /// # Errors
-    /// If the kernel lacks nftables.
+    /// Fails if the kernel doesn't support nftables, or rejects the table.
     pub async fn replace(&self, ns: &Netns) -> Result<(), NetError> {
         let deletion = vec![
             table(kernel::NEW_TABLE, libc::NLM_F_CREATE),
@@ -88,14 +92,15 @@ impl ContainerGuard {
         send(ns, [deletion, self.creation()].concat()).await
     }
 
-    /// Creates the table unless there is one.
+    /// Creates the table unless it already exists.
     ///
     /// # Errors
-    /// If the kernel lacks nftables.
+    /// Fails if the kernel doesn't support nftables, or rejects the table.
     pub async fn create(&self, ns: &Netns) -> Result<(), NetError> {
         weave_netlink::link::ignore_errno(send(ns, self.creation()).await, libc::EEXIST)
     }
 
+    /// Returns the netlink messages that create the table with its chains and rules.
     fn creation(&self) -> Vec<Vec<u8>> {
         let mut all = vec![table(
             kernel::NEW_TABLE,
@@ -131,16 +136,17 @@ impl ContainerGuard {
             ]));
         }
 
-        // This changes nothing, but is acknowledged after the errors of all other messages.
+        // End with a no-op that requests an acknowledgement. It arrives after the errors of all
+        // earlier messages, so the sender knows when it has seen them all.
         all.push(table(kernel::NEW_TABLE, libc::NLM_F_ACK));
         all
     }
 }
 
 impl GuardChain {
-    /// Docker 28 announces each IPv6 address from inside the container, and fails the start if that
-    /// packet is dropped. Like ARP, which this table doesn't see, it carries no data of the
-    /// container's programs.
+    /// Returns a rule that accepts IPv6 neighbour advertisements. Docker 28 sends one for each
+    /// address from inside the container, and fails to start the container if it is dropped. Like
+    /// ARP, which this table doesn't see, these packets carry no application data.
     fn accept_advertisements(&self) -> Vec<u8> {
         self.rule(vec![
             meta(kernel::META_TRANSPORT),
@@ -151,6 +157,7 @@ impl GuardChain {
         ])
     }
 
+    /// Returns a rule that drops packets on interfaces that are neither `known` nor weave's own.
     fn drop_unknown(&self, known: &BTreeSet<u32>, is_sandbox: bool) -> Vec<u8> {
         let mut conditions = vec![meta(self.interface_index)];
         conditions.extend(
@@ -161,7 +168,8 @@ impl GuardChain {
         );
         conditions.extend([
             meta(self.interface_name),
-            // Other containers may make interfaces of their own, such as tunnels.
+            // Containers other than sandboxes may create their own interfaces, such as tunnels, so
+            // for them only match the names that runtimes use.
             if is_sandbox {
                 compare(NOT_EQUAL, b"lo\0")
             } else {
@@ -198,9 +206,9 @@ impl GuardChain {
 /// Removes the table, if there is one.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// Fails if the kernel refuses to delete the table.
 pub async fn remove(ns: &Netns) -> Result<(), NetError> {
-    // The kernel takes about 10 ms to abort a transaction.
+    // Check first: deleting a missing table aborts the transaction, which takes about 10 ms.
     if nft::lacks_table(ns, "inet", TABLE).await {
         return Ok(());
     }
@@ -219,7 +227,8 @@ pub async fn exists(ns: &Netns) -> bool {
 /// # Errors
 /// If the kernel does not list the devices.
 pub async fn is_left_behind(nl: &Netlink, ns: &Netns) -> Result<bool, NetError> {
-    // Each container that was ever attached has an ID.
+    // The host assigns a namespace ID to every container that is attached. Without one, the
+    // container never had a weave interface, so there is no need to look for the table.
     match nl.nsid_of(ns).await? {
         Some(nsid) if exists(ns).await => Ok(secondary::interfaces(nl, nsid).await?.is_none()),
         _ => Ok(false),
@@ -229,7 +238,7 @@ pub async fn is_left_behind(nl: &Netlink, ns: &Netns) -> Result<bool, NetError> 
 /// Removes the tables of all containers that are, or have been, attached to a host.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// Fails if the kernel refuses to delete a table. The remaining containers are then skipped.
 pub async fn remove_all(nl: &Netlink) -> Result<(), NetError> {
     let containers = namespaces::by_nsid(nl).await;
     for nsid in containers.ids() {

@@ -19,11 +19,12 @@ const GROUP: u32 = 0x7765_6176;
 /// Interval at which a deletion is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Removes the addresses `gone` from the interface behind `port`, which may from then on use those
-/// of `identity` only. `ns` is the container's namespace, if it is known.
+/// Removes the addresses in `gone` from the container interface behind `port`. Afterwards the
+/// container may only use the addresses in `identity`. `ns` is the container's namespace; if it is
+/// unknown, only the permitted addresses on the port are updated.
 ///
 /// # Errors
-/// If the kernel refuses. The container may then still have the addresses.
+/// Fails if the kernel rejects a change. The container may then still have the addresses.
 pub async fn remove_addresses(
     nl: &Netlink,
     port: &Link,
@@ -56,8 +57,9 @@ pub async fn remove_addresses(
     Ok(())
 }
 
-/// Deletes interfaces. Each deletion waits for RCU grace periods, so those requested at the same
-/// time are deleted together: they get an interface group, which is then deleted.
+/// Deletes interfaces in batches, because each delete request waits for RCU grace periods.
+/// Concurrent callers put their interfaces into one interface group, and a single request deletes
+/// the whole group.
 #[derive(Debug)]
 pub struct InterfaceDeleter {
     nl: Netlink,
@@ -66,7 +68,7 @@ pub struct InterfaceDeleter {
 }
 
 impl InterfaceDeleter {
-    /// Deletes interfaces in the namespace of `nl`.
+    /// Creates a deleter for interfaces in the namespace of `nl`.
     #[must_use]
     pub fn new(nl: Netlink) -> Self {
         Self {
@@ -78,7 +80,7 @@ impl InterfaceDeleter {
     /// Deletes the interface with this host end.
     ///
     /// # Errors
-    /// If the kernel refuses.
+    /// Fails if the kernel rejects the deletion. An interface that is already gone is not an error.
     pub async fn delete(&self, host: &Link) -> Result<(), NetError> {
         let action = format!("delete {}", host.name);
         let marked = self
@@ -88,7 +90,7 @@ impl InterfaceDeleter {
 
         let _guard = self.deletion_lock.lock().await;
         if self.nl.link_by_index(host.index).await?.is_none() {
-            // Deleted together with others.
+            // Another caller's request has deleted this interface while we waited for the lock.
             return Ok(());
         }
 
@@ -137,15 +139,17 @@ mod tests {
             )
             .await;
         }
+
         let deleter = InterfaceDeleter::new(nl.clone());
         let ports = nl.links().await.unwrap().into_iter();
-        let ports = Vec::from_iter(
-            ports
-                .filter(|link| link.name.starts_with("vethwepl"))
-                .skip(1),
-        );
+        let ports: Vec<Link> = ports
+            .filter(|link| link.name.starts_with("vethwepl"))
+            .skip(1)
+            .collect();
+
         let deleted = join_all(ports.iter().map(|port| deleter.delete(port))).await;
         assert!(deleted.iter().all(Result::is_ok), "{deleted:?}");
+
         let left: Vec<String> = nl
             .links()
             .await
@@ -154,6 +158,7 @@ mod tests {
             .map(|link| link.name)
             .collect();
         assert_eq!(left.len(), 3, "{left:?}");
+
         deleter.delete(&ports[0]).await.unwrap();
     }
 }

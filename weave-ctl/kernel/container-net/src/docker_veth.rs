@@ -1,5 +1,4 @@
-//! The veth that Docker makes for a container, and its move from Docker's bridge to the weave
-//! bridge.
+//! Moves the veth that Docker creates for a container from Docker's bridge to the weave bridge.
 
 use std::net::Ipv4Addr;
 
@@ -12,13 +11,13 @@ use weave_netlink::link::Link;
 use weave_netlink::{NetError, Netlink, Netns};
 use weave_types::address::Cidr;
 
-/// First character of the IDs of [`endpoint_id`]. Docker's own IDs are hexadecimal.
+/// Prefix of the IDs that [`endpoint_id`] makes up. It can't clash with Docker's hexadecimal IDs.
 const ID_PREFIX: &str = "n";
 
-/// Returns what stands for the ID of the endpoint with this address, which Docker doesn't tell an
-/// IPAM driver.
+/// Returns a made-up ID for the Docker endpoint with this address. Docker doesn't pass the real
+/// endpoint ID to an IPAM driver.
 ///
-/// [`plugin_pair::port`] makes the name of the port from it.
+/// `plugin_pair::port` derives the name of the bridge port from this ID.
 #[must_use]
 pub fn endpoint_id(address: Ipv4Addr) -> String {
     format!("{ID_PREFIX}{:08x}", address.to_bits())
@@ -47,11 +46,12 @@ pub async fn waiting(nl: &Netlink, bridge: u32) -> Result<Vec<Link>, NetError> {
     Ok(ports)
 }
 
-/// Returns whether the host end of a veth reaches nothing yet, and may still become a port of the
-/// weave bridge.
+/// Returns whether the host end of a veth is not connected to anything yet, and may still be moved
+/// to the weave bridge.
 ///
-/// A veth waits on a bridge that weave has taken over, and also while it is down and on no bridge:
-/// Docker 28 creates the other end inside the container, and only then adds this one to its bridge.
+/// That is the case while it is on a Docker bridge that weave has taken over. It is also the case
+/// while it is down and on no bridge, because Docker 28 first creates the veth with one end in the
+/// container, and only then adds the host end to its bridge.
 ///
 /// # Errors
 /// If the kernel does not describe the bridge.
@@ -92,16 +92,16 @@ pub async fn waiting_for(
     Ok(None)
 }
 
-/// Sets a new veth down. Since release 28, Docker waits up to 200 ms for the port to forward before
-/// it starts the container.
+/// Sets a new veth down, which delays the start of its container: since release 28, Docker waits
+/// up to 200 ms for the port to forward.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// Fails if the veth is gone, or the kernel refuses to set it down.
 pub async fn hold(nl: &Netlink, veth: &Link) -> Result<(), NetError> {
     nl.set_down(veth).await?;
 
-    // If Docker is quicker to move the other end, `plugin_pair::set_up` sets the limit inside the
-    // container.
+    // Limit the packet size while the container end is still in the host's namespace. If Docker
+    // has already moved it, `plugin_pair::set_up` sets the limit inside the container later.
     if let (Some(peer), None) = (veth.peer, veth.peer_nsid)
         && let Some(guest) = nl.link_by_index(peer).await?
     {
@@ -111,7 +111,8 @@ pub async fn hold(nl: &Netlink, veth: &Link) -> Result<(), NetError> {
     Ok(())
 }
 
-/// Makes the host end of a veth the port `port` of the weave bridge. It stays down until [`open`].
+/// Moves the host end of a veth to the weave bridge, and renames it to `port`. It stays down until
+/// [`open`] is called.
 ///
 /// # Errors
 /// If the veth or the weave bridge is gone, or the kernel refuses.
@@ -124,7 +125,8 @@ pub async fn adopt(
 ) -> Result<(), NetError> {
     let weave_bridge = bridge::find(nl, weave_bridge).await?;
 
-    // Whenever a daemon ends, the next one finds either Docker's veth or a port with an identity.
+    // Store the identity before moving the veth. If the daemon dies in between, its successor
+    // then finds either Docker's veth or a port with an identity, never a port without one.
     nl.set_down(veth).await?;
     ipv6::disable(nl, &veth.name).await?;
     identity.write(nl, veth.index).await?;

@@ -1,9 +1,9 @@
-//! Addresses that a container has taken over from its predecessors, for clients that have cached
-//! them.
+//! Lets a container answer at the addresses of the containers that it has replaced, because
+//! clients may still have those addresses cached.
 //!
-//! They are `local` routes, not addresses of the interface. The container answers at them, but its
-//! programs see only one address, as on any other bridge of Docker. Linux answers neighbour
-//! solicitations only for real addresses, so this works only for IPv4.
+//! These former addresses are installed as `local` routes, not as addresses of the interface, so
+//! the container's programs see only one address, as on any other Docker bridge. Linux answers
+//! neighbour solicitations only for real addresses, so this works only for IPv4.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -56,7 +56,7 @@ pub async fn add(ns: &Netns, port: &Link, addresses: &[IpAddr]) -> Result<(), Ne
     arp::announce(ns, &link, addresses.to_vec()).await
 }
 
-/// Takes all former addresses from the container behind a port.
+/// Removes all former addresses from the container behind a port.
 ///
 /// # Errors
 /// If the container has ended, or the kernel refuses.
@@ -98,8 +98,8 @@ fn local_route(interface: u32, address: IpAddr) -> RouteMessage {
     route
 }
 
-/// Returns the destination of a [`local_route`]. The kernel adds its own routes for the real
-/// addresses.
+/// Returns the destination of `route` if [`local_route`] has built it. The `local` routes that the
+/// kernel adds for real addresses have a different protocol, and yield `None`.
 fn former_address(route: &RouteMessage) -> Option<IpAddr> {
     if route.header.kind != RouteType::Local || route.header.protocol != RouteProtocol::Boot {
         return None;

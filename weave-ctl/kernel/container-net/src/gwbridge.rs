@@ -1,14 +1,15 @@
-//! Confines a container on `docker_gwbridge`, which the containers of all networks share: it talks
-//! only to the host, and cannot pose as a neighbour.
+//! Confines a container on `docker_gwbridge`, which the containers of all networks share, so that
+//! it can only talk to the host and cannot impersonate another container.
 //!
-//! Two filters at the host's end of its interface do that, so they need no daemon and vanish with
-//! the container. The port flag `isolated` would not separate it from containers that are not on
-//! weave, and with `br_netfilter` would cut it off from its own published ports.
+//! `GwbridgePort` installs two tc filters on the host end of the container's interface. They work
+//! without the daemon, and disappear with the container. The bridge port flag `isolated` is no
+//! alternative: it would not separate the container from containers that are not on weave, and
+//! with `br_netfilter` it would cut the container off from its own published ports.
 //!
-//! A third filter, which the daemon keeps up to date, limits its sources to those that it may use
-//! on weave ([`limit_sources`]).
+//! A third filter, which the daemon keeps up to date, limits the container to the source addresses
+//! that it may use on weave ([`limit_sources`]).
 //!
-//! A port whose filters the kernel refuses is set down, which the container cannot undo.
+//! If the kernel rejects the filters, the port is set down, which the container cannot undo.
 
 use std::net::Ipv6Addr;
 
@@ -25,7 +26,7 @@ use weave_types::address::IpNetwork;
 
 const PRIORITY: u16 = 0x7760;
 const SOURCES_PRIORITY: u16 = 0x775f;
-/// Maximum number of networks in the filter for sources. A program has room for 4,096 instructions.
+/// Maximum number of networks in the source filter, which must fit into 4,096 BPF instructions.
 const MAX_SOURCES: usize = 200;
 const ACTION: &str = "filter a port of docker_gwbridge (needs the kernel module cls_bpf)";
 
@@ -45,14 +46,14 @@ const LINK_LOCAL_PREFIX: u8 = 0xfe;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 
-/// Treatment of the filters that a port already has.
+/// What to do with the filters that a port already has.
 #[derive(Clone, Copy)]
 enum ExistingFilters {
     Keep,
     Replace,
 }
 
-/// A container's port of the bridge.
+/// A container's port on `docker_gwbridge`.
 #[derive(Debug)]
 pub struct GwbridgePort {
     host: Netlink,
@@ -64,7 +65,7 @@ impl GwbridgePort {
     /// Returns the port that leads into `container`, if there is one.
     ///
     /// # Errors
-    /// If the kernel refuses.
+    /// Fails if the devices cannot be listed, or the bridge's MAC address cannot be set.
     pub async fn find(host: &Netlink, container: &Netns) -> Result<Option<Self>, NetError> {
         let Some(bridge) = host.find_link(GWBRIDGE).await? else {
             return Ok(None);
@@ -78,12 +79,12 @@ impl GwbridgePort {
         };
 
         let bridge_mac = bridge.mac.unwrap_or_default();
-        // A bridge that was made by hand borrows the address of a port, which would change under
-        // the filters.
-        let lenders = host
+        // A bridge that was created by hand uses the MAC address of one of its ports, and changes
+        // it as ports come and go. The filters depend on that address, so set it explicitly.
+        let ports_with_bridge_mac = host
             .links_where(|link| link.master == Some(bridge.index) && link.mac == bridge.mac)
             .await?;
-        if !lenders.is_empty() {
+        if !ports_with_bridge_mac.is_empty() {
             host.set_mac(&bridge, bridge_mac).await?;
         }
 
@@ -94,11 +95,11 @@ impl GwbridgePort {
         }))
     }
 
-    /// Confines the container to the addresses that Docker has given it, in place of any earlier
-    /// ones.
+    /// Confines the container to the addresses that Docker has given it, replacing any filters that
+    /// were installed earlier.
     ///
     /// # Errors
-    /// If the port is gone, or the kernel lacks `cls_bpf`. The port is then down until a later call
+    /// If the port is gone, or the kernel has no `cls_bpf`. The port is then down until a later call
     /// succeeds.
     pub async fn confine(&self, mac: Mac, addresses: &[IpNetwork]) -> Result<(), NetError> {
         self.filter_or_close(mac, addresses, ExistingFilters::Replace)
@@ -106,39 +107,41 @@ impl GwbridgePort {
         self.host.set_up(&self.link).await
     }
 
-    /// Confines a starting container to the addresses of its interface. Never replaces a filter,
-    /// because a container that runs can change those.
+    /// Confines a starting container to the addresses that its interface has now. Existing filters
+    /// are never replaced, because a container that is already running could have changed its
+    /// addresses.
     ///
     /// # Errors
-    /// If the container is gone, or the kernel lacks `cls_bpf`.
+    /// If the container is gone, or the kernel has no `cls_bpf`.
     pub async fn confine_starting(&self, guest: &Netlink) -> Result<(), NetError> {
-        let exit = self.exit(guest).await?;
-        let mac = exit.mac.ok_or(NetError::NotAttached)?;
-        let mut addresses = guest.all_addresses_in(None, exit.index).await?;
+        let end = self.guest_end(guest).await?;
+        let mac = end.mac.ok_or(NetError::NotAttached)?;
+        let mut addresses = guest.all_addresses_in(None, end.index).await?;
 
-        // Docker gives one address of each family.
+        // Docker assigns one address of each family, so keep only the first of each.
         addresses.dedup_by_key(|address| address.is_ipv4());
         self.filter_or_close(mac, &addresses, ExistingFilters::Keep)
             .await
     }
 
-    /// Returns the host's end.
+    /// Returns the host end of the container's interface.
     #[must_use]
     pub fn link(&self) -> &Link {
         &self.link
     }
 
-    /// Returns the container's end.
+    /// Returns the container end of the interface.
     ///
     /// # Errors
-    /// If it is gone.
-    async fn exit(&self, guest: &Netlink) -> Result<Link, NetError> {
-        let exit = guest
+    /// Fails if the container end no longer exists.
+    async fn guest_end(&self, guest: &Netlink) -> Result<Link, NetError> {
+        let end = guest
             .link_by_index(self.link.peer.unwrap_or_default())
             .await?;
-        exit.ok_or(NetError::NotAttached)
+        end.ok_or(NetError::NotAttached)
     }
 
+    /// Installs the filters, or sets the port down if that fails.
     async fn filter_or_close(
         &self,
         mac: Mac,
@@ -179,11 +182,10 @@ impl GwbridgePort {
 }
 
 /// Drops the IP packets that a container sends through its port, unless their source is in one of
-/// the `allowed` networks. `None` allows all sources. Of more than 200 networks, the last are
-/// ignored.
+/// the `allowed` networks. `None` allows all sources. Only the first 200 networks are used.
 ///
 /// # Errors
-/// If the port is gone, or the kernel lacks `cls_bpf`.
+/// If the port is gone, or the kernel has no `cls_bpf`.
 pub async fn limit_sources(
     host: &Netlink,
     port: &Link,
@@ -196,8 +198,8 @@ pub async fn limit_sources(
     host.replace(ACTION, filter).await
 }
 
-/// Returns a program that passes other protocols. The port's first filter drops all of them but
-/// ARP.
+/// Returns a program that drops IP packets whose source is outside the `allowed` networks. It lets
+/// other protocols pass, because the `from_container` filter drops all of those except ARP.
 fn from_sources(allowed: &[IpNetwork]) -> Program {
     let mut ipv4 = Program::new();
     let mut ipv6 = Program::new();
@@ -231,10 +233,14 @@ fn if_type(ether_type: i32, body: Program) -> Program {
     if_bytes(ETHER_TYPE, &(ether_type as u16).to_be_bytes(), body)
 }
 
+/// Returns the program for frames that the container sends. It passes only untagged frames from
+/// the container's MAC address: IP packets for the host, and ARP and neighbour discovery for the
+/// container's own addresses.
 fn from_container(bridge: Mac, mac: Mac, addresses: &[IpNetwork]) -> Program {
     let mut allowed = Program::new();
     for address in addresses {
-        // Sources outside the subnet are left to `limit_sources`.
+        // Pass the container's own address, and drop other sources in its subnet. Sources outside
+        // the subnet pass too, because the `limit_sources` filter checks them.
         let by_source = [
             if_source(address.ip().into(), pass()),
             if_source(*address, discard()),
@@ -263,8 +269,9 @@ fn from_container(bridge: Mac, mac: Mac, addresses: &[IpNetwork]) -> Program {
     [untagged, discard()].concat()
 }
 
-/// Returns a program that decides on link-local sources, and on all that could be neighbour
-/// discovery. That needs the highest hop limit, whatever extension headers it hides behind.
+/// Returns a program that drops link-local sources and forged neighbour discovery. Discovery is
+/// only valid with hop limit 255, so every packet with that hop limit is checked. That also
+/// catches discovery messages hidden behind extension headers.
 fn ipv6_on_link(bridge: Mac, own: Ipv6Addr) -> Program {
     let honest = [
         if_bytes(ICMPV6_TYPE, &[SOLICITATION], pass()),
@@ -290,12 +297,14 @@ fn ipv6_on_link(bridge: Mac, own: Ipv6Addr) -> Program {
     .concat()
 }
 
+/// Returns the program for frames sent to the container. It drops frames from other containers.
 fn to_container(bridge: Mac, mac: Mac) -> Program {
     let unicast = if_bytes(DESTINATION, &mac, pass());
     let group = if_equal(DESTINATION, GROUP_BIT, GROUP_BIT, pass());
     [
         if_bytes(SOURCE, &bridge, [unicast.clone(), group].concat()),
-        // `br_netfilter` keeps the source of what a container sends to its own published port.
+        // Pass frames from the container's own MAC address too. `br_netfilter` keeps that source
+        // when a container connects to its own published port.
         if_bytes(SOURCE, &mac, unicast),
         discard(),
     ]
@@ -315,15 +324,18 @@ mod tests {
         let host = new_host().await;
         ip(host.ns(), "link add port up type veth peer name guest").await;
         tc(host.ns(), "qdisc add dev port clsact").await;
-        // All filters of one priority must be of the same kind.
+
+        // Make the installation fail by taking its priority with a filter of another kind.
         let obstacle = format!("filter add dev port ingress prio {PRIORITY} u32 match u32 0 0");
         tc(host.ns(), &obstacle).await;
+
         let port = GwbridgePort {
             host: host.clone(),
             link: host.link("port").await.unwrap(),
             bridge_mac: [2, 0, 0, 0, 0, 1],
         };
         let addresses: [IpNetwork; 1] = ["172.18.0.2/16".parse().unwrap()];
+
         assert!(port.confine(MAC, &addresses).await.is_err());
         assert!(!host.link("port").await.unwrap().up);
 

@@ -1,4 +1,8 @@
 //! `/etc/hosts` of a container, with its addresses on the weave network (control.md 4.6).
+//!
+//! weave either replaces the whole file (`text` and `rewrite`), or changes single lines of the file
+//! that Docker has written (`edit` and `HostsFileLines`). `StaticHost` is an entry that the user
+//! has added with `--add-host`.
 
 use std::fmt::Write as _;
 use std::fs::{self, OpenOptions};
@@ -11,13 +15,13 @@ use weave_process::problems::ContainerFeature;
 
 use crate::container_file;
 
-/// Function of having the weave addresses in the file.
+/// The effect and the advice to report if a container's hosts file cannot be updated.
 pub const FEATURE: ContainerFeature = ContainerFeature {
     effect: "the host name may not resolve to the weave address",
     advice: "let weave write to Docker's data directory, and restart the container",
 };
 
-/// Fixed end of the file.
+/// The localhost entries with which every generated hosts file ends.
 const LOCALHOST: &str = "
 # default localhost entries
 127.0.0.1       localhost
@@ -60,8 +64,8 @@ impl std::str::FromStr for StaticHost {
     }
 }
 
-/// Returns the contents of the hosts file. `fqdn`: fully qualified name without a trailing dot;
-/// `hostname`: its first label.
+/// Returns the contents of the hosts file. `fqdn` is the container's fully qualified name without a
+/// trailing dot, and `hostname` is its first label.
 #[must_use]
 pub fn text(
     addresses: &[IpAddr],
@@ -87,10 +91,10 @@ pub fn text(
     text
 }
 
-/// Reads the hosts file of a container, which can write it.
+/// Reads the hosts file of a container. The container can write to it, so don't trust the contents.
 ///
 /// # Errors
-/// If it is not a regular file, or cannot be read at once.
+/// Fails if the file is not a regular file, is too large, or cannot be read.
 pub fn read(path: &Path) -> io::Result<String> {
     container_file::read(path)
 }
@@ -109,14 +113,14 @@ pub fn edit(path: &Path, change: impl FnOnce(&mut HostsFileLines)) -> io::Result
     Ok(())
 }
 
-/// Lines of a hosts file that Docker has written. It ends with a line `ADDRESS<tab>NAMES` for each
-/// address of the container.
+/// The lines of a hosts file that Docker has written. Such a file ends with a line
+/// `ADDRESS<tab>NAMES` for each address of the container.
 #[derive(Debug)]
 pub struct HostsFileLines(Vec<String>);
 
 impl HostsFileLines {
-    /// Writes an IPv4 address in its plain form. Docker 28 writes those from an IPAM plugin as
-    /// `::ffff:ADDRESS`.
+    /// Rewrites `::ffff:ADDRESS` as the plain IPv4 address. Docker 28 uses the IPv4-mapped form for
+    /// addresses that come from an IPAM plugin.
     pub fn unmap(&mut self, address: IpAddr) {
         let mapped = format!("::ffff:{address}\t");
         for line in &mut self.0 {
@@ -126,8 +130,8 @@ impl HostsFileLines {
         }
     }
 
-    /// Removes the line for an address of the container. Docker doesn't recognise it after
-    /// [`Self::unmap`].
+    /// Removes the line for an address of the container. Docker can't remove it itself, because it
+    /// no longer recognises the line after [`Self::unmap`].
     pub fn remove(&mut self, address: IpAddr) {
         if let Some(position) = self.position(address) {
             self.0.remove(position);
@@ -180,6 +184,7 @@ mod tests {
     fn format_is_that_of_weave_net() {
         let addresses = ["10.32.0.5", "192.168.100.200"].map(|a| a.parse().unwrap());
         let hosts = ["db:10.0.0.7", "six:fd00::7"].map(|h| h.parse().unwrap());
+
         let whole = text(&addresses, Some("web.weave.local"), "web", &hosts);
         let expected = "# created by Weave - BEGIN
 # container hostname
@@ -193,6 +198,7 @@ fd00::7          six
 # default localhost entries
 127.0.0.1       localhost
 ";
+
         assert!(whole.starts_with(expected), "{whole}");
         assert!(whole.ends_with("ff02::2         ip6-allrouters\n# created by Weave - END\n"));
         assert!(text(&addresses, None, "web", &[]).contains("10.32.0.5       web\n"));
@@ -201,6 +207,7 @@ fd00::7          six
     #[test]
     fn finds_the_first_address_of_a_name() {
         let text = "# 10.0.0.1 a\n127.0.0.1\tlocalhost\n172.17.0.1 host.docker.internal b # c\nx b\n10.0.0.2 b\n";
+
         for (name, address) in [
             ("host.docker.internal", Some("172.17.0.1")),
             ("b", Some("172.17.0.1")),
@@ -235,6 +242,7 @@ fd00::7          six
         fs::write(&path, "127.0.0.1 a much longer text than what is to come\n").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
         let mut seen = fs::File::open(&path).unwrap();
+
         rewrite(&path, "new\n").unwrap();
         OpenOptions::new()
             .append(true)
@@ -242,6 +250,7 @@ fd00::7          six
             .unwrap()
             .write_all(b"docker\n")
             .unwrap();
+
         let mut text = String::new();
         seen.read_to_string(&mut text).unwrap();
         assert_eq!(text, "new\n");
@@ -262,12 +271,14 @@ fd00::7          six
             "::ffff:10.41.0.1\tme",
         ];
         let mut lines = HostsFileLines(given.map(str::to_owned).into());
+
         lines.unmap(all[0]);
         lines.unmap(all[1]);
         assert_eq!(
             lines.0,
             [given[0], given[1], "10.40.0.1\tme", "10.41.0.1\tme"]
         );
+
         lines.remove(all[0]);
         assert_eq!(lines.0, [given[0], given[1], "10.41.0.1\tme"]);
     }

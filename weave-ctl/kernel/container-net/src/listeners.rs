@@ -1,6 +1,8 @@
-//! Multicast groups that interfaces have joined. A message of IGMP or MLD says *that* an interface
-//! has changed them; *which* they are is read from the kernel. So no querier is needed, no report
-//! is missed because another has suppressed it, and no container can speak for another.
+//! Finds out which multicast groups an interface has joined.
+//!
+//! An IGMP or MLD message only serves as a signal that the sender's groups have changed. The groups
+//! themselves are read from the kernel. That way no querier is needed, no membership is missed
+//! because one report has suppressed another, and no container can join or leave for another.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -16,13 +18,13 @@ use weave_common::multicast::is_filtered;
 use weave_netlink::link::Link;
 use weave_netlink::{Mac, NetError, Netlink, Netns, arp};
 
-/// Length at which a list of the kernel is too long to be read, in bytes.
+/// Size limit for a list in `/proc/net`, in bytes. A list that reaches it counts as unreadable.
 const MAX_LIST: usize = 256 << 10;
 /// Maximum number of messages that are read at once.
 const BATCH: usize = 1024;
 
-/// Classic BPF that keeps the two MAC addresses of IGMP, and of IPv6 with hop-by-hop options, which
-/// MLD has.
+/// Classic BPF program that matches IGMP packets, and IPv6 packets with hop-by-hop options, which
+/// include MLD. It truncates them to the first 12 bytes: the destination and source MAC address.
 const FILTER: [(u16, u8, u8, u32); 9] = [
     (0x28, 0, 0, 12),     // Load the EtherType.
     (0x15, 0, 2, 0x0800), // IPv4?
@@ -63,7 +65,8 @@ impl MulticastReports {
             .map_err(|e| cannot_receive(e.into()))
     }
 
-    /// Waits for messages, and returns their senders; `None` if some were lost. Cancel safe.
+    /// Waits for IGMP or MLD messages, and returns the MAC addresses of their senders, or `None` if
+    /// messages were lost. Cancel safe.
     pub async fn senders(&self) -> Option<BTreeSet<Mac>> {
         let mut guard = self.0.readable().await.ok()?;
         let mut senders = BTreeSet::new();
@@ -85,7 +88,7 @@ fn open_socket(bridge: u32) -> io::Result<Socket> {
     let filter = FILTER.map(|(code, yes, no, value)| SockFilter::new(code, yes, no, value));
     socket.attach_filter(&filter)?;
 
-    // Only a socket for all protocols also sees what this host sends.
+    // Bind to all protocols, because only such a socket also sees the packets that this host sends.
     socket.bind(&arp::packet_address(bridge, libc::ETH_P_ALL as u16)?)?;
     Ok(socket)
 }
@@ -94,12 +97,12 @@ fn cannot_receive(error: io::Error) -> NetError {
     NetError::kernel("receive IGMP and MLD", error)
 }
 
-/// Reads a list of the calling thread's network namespace. One that the kernel does not have is
-/// empty.
+/// Reads the file `name` in `/proc/net` for the calling thread's network namespace. A file that
+/// this kernel doesn't provide reads as empty. Returns `None` if it is unreadable or too long.
 fn list(name: &str) -> Option<String> {
     let mut text = String::new();
     match File::open(format!("/proc/thread-self/net/{name}")) {
-        // Without the first list, `/proc` itself may be missing.
+        // A missing `igmp` is an error, though: it suggests that `/proc` itself is not mounted.
         Err(e) if e.kind() == io::ErrorKind::NotFound && name != "igmp" => {}
         file => drop(
             file.ok()?
@@ -112,14 +115,14 @@ fn list(name: &str) -> Option<String> {
     (text.len() < MAX_LIST).then_some(text)
 }
 
-/// Returns the groups of one interface from the lists `igmp` and `igmp6`, without those that
-/// everybody gets.
+/// Returns the groups of one interface, given the contents of `/proc/net/igmp` and `igmp6`. Groups
+/// that are always delivered to every interface are left out.
 fn parse(igmp: &str, igmp6: &str, index: u32) -> Option<BTreeSet<IpAddr>> {
     let index = index.to_string();
     let mut groups = BTreeSet::new();
     let mut is_ours = false;
 
-    // The line of an interface is followed by an indented one for each group.
+    // In `igmp`, the line for an interface is followed by an indented line for each of its groups.
     for line in igmp.lines() {
         let first = line.split_ascii_whitespace().next()?;
         if !line.starts_with('\t') {
@@ -139,15 +142,16 @@ fn parse(igmp: &str, igmp6: &str, index: u32) -> Option<BTreeSet<IpAddr>> {
     Some(groups)
 }
 
-/// Returns the groups of an interface; `None` if it may need all, because its kernel routes
-/// multicast or does not tell.
+/// Returns the multicast groups that an interface has joined. `None` means that it may need all
+/// groups, because its namespace routes multicast, or because the groups cannot be read.
 pub async fn joined(ns: &Netns, index: u32) -> Option<BTreeSet<IpAddr>> {
     ns.run(move || read_groups(index)).await.ok()?
 }
 
 /// Does the work of [`joined`] in the network namespace of the calling thread.
 fn read_groups(index: u32) -> Option<BTreeSet<IpAddr>> {
-    // These lists have a heading, and a line for each interface of a multicast router.
+    // After a heading, these files list the interfaces used for multicast routing. A router needs
+    // all groups.
     let routing = [list("ip_mr_vif")?, list("ip6_mr_vif")?];
     let is_router = routing.iter().any(|list| list.lines().count() > 1);
     if is_router {
@@ -157,9 +161,10 @@ fn read_groups(index: u32) -> Option<BTreeSet<IpAddr>> {
     parse(&list("igmp")?, &list("igmp6")?, index)
 }
 
-/// As [`joined`], for the interface of a container. It also needs all groups if the listeners may
-/// be elsewhere: on a device on top of it, in a virtual machine (which has a TAP), or in a
-/// userspace stack (which takes the addresses away).
+/// Like [`joined`], for the interface of a container. Also returns `None` if there may be listeners
+/// that the kernel doesn't list for this interface: on a device stacked on top of it, in a virtual
+/// machine (recognised by a TAP device), or in a userspace network stack (recognised by the
+/// interface having no addresses).
 pub async fn joined_by_container(ns: &Netns, index: u32) -> Option<BTreeSet<IpAddr>> {
     let nl = Netlink::open(ns).await.ok()?;
     let passes_on = nl

@@ -1,4 +1,8 @@
 //! Finds the network namespaces of this host and their containers through `/proc` and `/run/netns`.
+//!
+//! `all` scans the host and returns a `FoundNamespace` for each namespace, which can be opened as a
+//! container. `ByNsid` indexes the result by the namespace IDs that bridge ports refer to.
+//! `NamespaceFinder` looks up a single such ID without a full scan.
 
 mod finder;
 
@@ -11,20 +15,22 @@ use crate::container::{Container, anonymous_id, resolve};
 use weave_netlink::netns::{NAME_DIRS, NetnsId, live_thread, path_of_pid};
 use weave_netlink::{Netlink, Netns};
 
-/// Namespace that has a name or a process. It is not open: a host may have more namespaces than
-/// weave may open files, and an open namespace outlives its container.
+/// A network namespace that has a name or a process. It is not kept open, because a host may have
+/// more namespaces than weave may open files, and an open namespace would outlive its container.
 pub struct FoundNamespace {
     /// Identity of the namespace.
     pub id: NetnsId,
     name: Option<String>,
-    /// In ascending order.
+    /// The processes in the namespace, in ascending order.
     pids: Vec<u32>,
     runtime_id: Option<String>,
 }
 
 impl FoundNamespace {
-    /// Opens the container; `None` if it has ended. It has its lowest process ID, and is called by
-    /// the ID of its runtime, else by the namespace's name, else by that process.
+    /// Opens the namespace as a container, or returns `None` if the container has ended.
+    ///
+    /// The container's PID is the lowest one in the namespace. Its name is the ID from its runtime
+    /// if there is one, otherwise the name of the namespace, or else that PID.
     #[must_use]
     pub fn open(&self) -> Option<Container> {
         let by_name = self
@@ -70,8 +76,8 @@ fn list() -> Vec<FoundNamespace> {
         });
         found.pids.extend(pid);
         if let (None, Some(pid)) = (&found.runtime_id, pid) {
-            // The ID of the container in which weave itself runs is also in the cgroups of nested
-            // processes.
+            // If weave itself runs in a container, that container's ID also appears in the cgroups
+            // of nested processes. Ignore it, as it doesn't identify their container.
             found.runtime_id = runtime_id(&live_thread(pid)).filter(|id| Some(id) != own.as_ref());
         }
     }
@@ -79,7 +85,7 @@ fn list() -> Vec<FoundNamespace> {
     all.into_values().collect()
 }
 
-/// Returns name and file of all named namespaces.
+/// Returns the name and path of each named namespace.
 fn named() -> impl Iterator<Item = (String, PathBuf)> {
     let entries = NAME_DIRS.iter().flat_map(fs::read_dir).flatten().flatten();
     entries.filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry.path())))
@@ -138,8 +144,8 @@ pub async fn of_container(id: &str) -> Vec<Netns> {
         .collect()
 }
 
-/// Containers by the ID that a host's namespace has assigned to their namespaces
-/// (`Link::peer_nsid`).
+/// The containers of a host, indexed by the ID that the host's namespace has assigned to their
+/// network namespaces (`Link::peer_nsid`).
 pub struct ByNsid<'a> {
     nl: &'a Netlink,
     known: HashMap<i32, FoundNamespace>,
@@ -170,7 +176,8 @@ impl ByNsid<'_> {
 
     /// Opens the container with this ID; `None` if there is none, or if it has ended.
     pub async fn open(&self, nsid: Option<i32>) -> Option<Container> {
-        // A new namespace may have taken the name and the inode number since the listing.
+        // Check the ID again: since the listing, a new namespace may have reused the name and the
+        // inode number.
         let (now, container) = open_with_nsid(self.nl, self.known.get(&nsid?)?).await?;
         (Some(now) == nsid).then_some(container)
     }
@@ -186,6 +193,7 @@ mod tests {
     fn container_ids_are_found_in_cgroups() {
         let id = "0123456789abcdef".repeat(4);
         let other = "f".repeat(64);
+
         for text in [
             format!("12:pids:/docker/{id}\n"),
             format!("0::/system.slice/docker-{id}.scope\n"),
@@ -194,6 +202,7 @@ mod tests {
         ] {
             assert_eq!(id_in_cgroup(&text), Some(id.clone()), "{text}");
         }
+
         assert_eq!(id_in_cgroup("0::/user.slice/session-1.scope\n"), None);
         assert_eq!(id_in_cgroup(&format!("0::/a{id}\n")), None);
     }
@@ -203,12 +212,14 @@ mod tests {
     async fn namespaces_are_found_by_their_processes() {
         let ns = new_netns();
         let holder = Sleeper::in_ns(&ns).await;
+
         let found = list()
             .into_iter()
             .find(|f| f.id == ns.id())
             .unwrap()
             .open()
             .unwrap();
+
         assert_eq!(found.pid, Some(holder.pid()));
         assert_eq!(found.id, anonymous_id(ns.id()));
     }

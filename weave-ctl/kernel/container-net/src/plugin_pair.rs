@@ -1,5 +1,8 @@
 //! Interfaces of Docker's network plugin (control.md 4.9). Weave creates the pair of interfaces;
 //! Docker moves one end into the container, renames it to `ethwe0`, and sets its address.
+//!
+//! `create` makes the pair before the container starts, and `set_up` completes its configuration
+//! once Docker has moved it. `interfaces` lists the resulting `PluginInterface`s of a container.
 
 use netlink_packet_route::link::LinkAttribute;
 use rtnetlink::LinkUnspec;
@@ -14,14 +17,14 @@ use weave_types::ipv6_range::Ipv6Range;
 
 /// Name prefix of the container ends before Docker renames them.
 pub const GUEST_END: &str = "vethwg";
-/// Name prefix of the container ends that Docker must not find yet.
+/// Name prefix of container ends that are hidden from Docker to keep their containers from starting.
 const HIDDEN_END: &str = "vethwh";
 /// Name prefix of the interfaces in containers on the default network; Docker appends a number.
 pub const GUEST_PREFIX: &str = "ethwe";
 /// Name prefix that runtimes use for their own interfaces.
 pub const RUNTIME_PREFIX: &str = "eth";
-/// Link group of the container ends. Unlike name and index, it stays the same when Docker moves
-/// them.
+/// Interface group of the container ends. It identifies them reliably, because unlike the name and
+/// the index it stays the same when Docker moves an interface into a container.
 pub(crate) const GUEST_GROUP: u32 = 0x7767;
 /// Number of characters of Docker's endpoint ID in interface names.
 const ID_LENGTH: usize = 9;
@@ -40,7 +43,7 @@ pub struct PluginInterface {
 /// Returns the plugin's interfaces that are up in a container.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// Fails if the devices or their addresses cannot be listed.
 pub async fn interfaces(host: &Netlink, guest: &Netlink) -> Result<Vec<PluginInterface>, NetError> {
     let mut all = Vec::new();
     for port in host.links_into(guest.ns()).await? {
@@ -78,24 +81,23 @@ fn hidden_end(port: &str) -> String {
     port.replacen(PLUGIN_HOST_END, HIDDEN_END, 1)
 }
 
-/// Renames the container end of `port`, so that Docker can't start the container.
+/// Renames the container end of `port`, so that Docker can't find it and can't start the container.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// Fails if the kernel refuses to rename the device.
 pub async fn hide(nl: &Netlink, port: &str) -> Result<(), NetError> {
     rename(nl, &guest_end(port), &hidden_end(port)).await
 }
 
-/// Undoes [`hide`]. Does nothing for other ports.
+/// Undoes [`hide`]. Does nothing if the port's container end is not hidden.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// Fails if the kernel refuses to rename the device.
 pub async fn reveal(nl: &Netlink, port: &str) -> Result<(), NetError> {
     rename(nl, &hidden_end(port), &guest_end(port)).await
 }
 
-/// Renames a device, if it exists. Unlike [`Netlink::rename`], this leaves the device down, so that
-/// the host does not use it.
+/// Renames a device, if it exists. The device stays down, so that the host does not use it.
 async fn rename(nl: &Netlink, from: &str, to: &str) -> Result<(), NetError> {
     let Some(link) = nl.find_link(from).await? else {
         return Ok(());
@@ -106,8 +108,8 @@ async fn rename(nl: &Netlink, from: &str, to: &str) -> Result<(), NetError> {
         .await
 }
 
-/// Creates a pair and adds the host end `port` to the bridge. `addrs`: addresses that Docker will
-/// set; the container may use only these and the IPv6 addresses that they imply.
+/// Creates a pair and adds the host end `port` to the bridge. `addrs` are the addresses that Docker
+/// will set. The container may use only these, and the IPv6 addresses derived from them.
 ///
 /// # Errors
 /// If the bridge is missing, the names are in use, or the kernel refuses. The pair is then removed
@@ -123,7 +125,7 @@ pub async fn create(
     let bridge = bridge::find(nl, bridge).await?;
     let guest_end = guest_end(port);
     let guest = LinkUnspec::new_with_name(&guest_end).mtu(bridge.mtu);
-    pair::create(nl, &bridge, (port, &guest_end), guest, Some(mac), 0).await?;
+    pair::create(nl, &bridge, port, &guest_end, guest, Some(mac), 0).await?;
 
     let host = nl.link(port).await?;
     let addrs = ipv6::complete(ipv6::range_of(&bridge), addrs);
@@ -148,16 +150,16 @@ pub async fn create(
 
     let prepared = prepare.await;
     if prepared.is_err() {
-        // The first error is reported; an error of the cleanup is ignored.
+        // Delete the half-configured pair, but report the original error even if that fails.
         let _ = nl.delete(&host).await;
     }
 
     prepared
 }
 
-/// Adds the IPv6 addresses that the container end of `port` lacks after Docker has set it up,
-/// announces all addresses, and sets short timeouts for neighbours (control.md 4.5, step 5).
-/// `range` determines the IPv6 addresses.
+/// Completes the container end of `port` after Docker has set it up (control.md 4.5, step 5). Sets
+/// short neighbour timeouts, adds any missing IPv6 addresses from `range`, and announces all
+/// addresses.
 ///
 /// # Errors
 /// If the container has ended, or the kernel refuses.
@@ -195,6 +197,7 @@ mod tests {
     async fn a_pair_is_created_once() {
         let nl = new_host().await;
         let port = port("0123456789abcdef");
+
         let error = create(&nl, "weave", &port, MAC, None, &[])
             .await
             .unwrap_err();
@@ -206,11 +209,13 @@ mod tests {
         ip(nl.ns(), "link add weave mtu 1376 type bridge").await;
         ip(nl.ns(), "link set weave mtu 1376 up").await;
         let bridge = nl.link("weave").await.unwrap();
+
         create(&nl, "weave", &port, MAC, None, &[]).await.unwrap();
         assert!(
             create(&nl, "weave", &port, MAC, None, &[]).await.is_err(),
             "twice"
         );
+
         let host = nl.link("vethwl012345678").await.unwrap();
         let guest = nl.link("vethwg012345678").await.unwrap();
         assert_eq!(

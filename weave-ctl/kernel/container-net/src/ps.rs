@@ -1,4 +1,8 @@
 //! Lists the attached containers with their interfaces and addresses (`weave ps`, cli.md 4.14).
+//!
+//! The information comes from the kernel, so no daemon is needed. `AttachedInterface` describes one
+//! interface, and `AttachedContainer` adds the container that it belongs to. This module can also
+//! change the MTU of all these interfaces.
 
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
@@ -53,7 +57,7 @@ pub struct AttachedContainer {
     /// Name of the container that commands accept as an argument: twelve digits of a Docker ID,
     /// `netns:NAME` or `pid:N`.
     pub display: String,
-    /// ID of the container's network namespace in that of the host.
+    /// The ID that the host's namespace has assigned to the container's network namespace.
     pub netns_id: i32,
 
     /// Ethernet address.
@@ -72,8 +76,17 @@ impl AttachedContainer {
     }
 }
 
-/// Returns the weave interfaces of one container; [`NetError::NotAttached`] if the bridge is
-/// missing (cli.md 4.14).
+/// A bridge port that leads into a container.
+struct GuestPort {
+    /// The ID of the container's network namespace.
+    nsid: i32,
+    /// The interface index of the container end, within that namespace.
+    peer: u32,
+    /// The permitted source addresses, if they are recorded on the port.
+    identity: Option<PortIdentity>,
+}
+
+/// Returns the weave interfaces of one container (cli.md 4.14).
 ///
 /// # Errors
 /// [`NetError::NotAttached`] if the bridge is missing. Also fails if devices or addresses cannot be
@@ -89,7 +102,12 @@ pub async fn attached(
     };
 
     let mut found = Vec::new();
-    for (nsid, peer, identity) in ports {
+    for GuestPort {
+        nsid,
+        peer,
+        identity,
+    } in ports
+    {
         if nsid == wanted {
             found.extend(interface(nl, nsid, peer, identity.as_ref()).await?);
         }
@@ -123,12 +141,17 @@ pub async fn list_attached(nl: &Netlink, bridge: &str) -> Result<Vec<AttachedCon
 
     let known = namespaces::by_nsid(nl).await;
     let mut all = Vec::new();
-    for (nsid, peer, stored) in ports {
+    for GuestPort {
+        nsid,
+        peer,
+        identity,
+    } in ports
+    {
         let Some(owner) = known.open(Some(nsid)).await else {
             continue;
         };
 
-        if let Some(interface) = interface(nl, nsid, peer, stored.as_ref()).await? {
+        if let Some(interface) = interface(nl, nsid, peer, identity.as_ref()).await? {
             all.push(AttachedContainer {
                 id: owner.id,
                 display: owner.display,
@@ -151,9 +174,9 @@ pub async fn ipv6_addresses(nl: &Netlink, bridge: &str) -> Result<BTreeSet<Ipv6A
     let mut found = nl
         .ipv6_addresses_in(None, nl.link(bridge).await?.index)
         .await?;
-    for (nsid, peer, _) in guest_ports(nl, bridge).await? {
+    for GuestPort { nsid, peer, .. } in guest_ports(nl, bridge).await? {
         match nl.ipv6_addresses_in(Some(nsid), peer).await {
-            // The container has ended meanwhile.
+            // The container has ended since the ports were listed, so skip it.
             Err(e) if e.errno() == Some(libc::EINVAL) => {}
             addresses => found.extend(addresses?),
         }
@@ -176,8 +199,9 @@ pub async fn set_guest_mtu(nl: &Netlink, bridge: &str, mtu: u32) -> Result<usize
     let known = namespaces::by_nsid(nl).await;
     let mut old_mtus = Vec::new();
     let mut errors = Vec::new();
-    for (nsid, peer, _) in ports {
-        // A namespace without a process and a name sends no packets.
+    for GuestPort { nsid, peer, .. } in ports {
+        // Skip a namespace that has neither a process nor a name. It can't be opened, and it sends
+        // no packets anyway.
         let Some(owner) = known.open(Some(nsid)).await else {
             continue;
         };
@@ -212,12 +236,8 @@ async fn set_mtu_in(ns: &Netns, index: u32, mtu: u32) -> Result<Option<u32>, Net
     Ok(Some(link.mtu))
 }
 
-/// Returns the namespace ID and interface index of the container end of each container port, and
-/// the identity stored at the port.
-async fn guest_ports(
-    nl: &Netlink,
-    bridge: &str,
-) -> Result<Vec<(i32, u32, Option<PortIdentity>)>, NetError> {
+/// Returns the ports of the bridge that lead into containers.
+async fn guest_ports(nl: &Netlink, bridge: &str) -> Result<Vec<GuestPort>, NetError> {
     let bridge = nl.find_link(bridge).await?.ok_or(NetError::NotAttached)?;
     let ports = nl.ports(bridge.index).await?;
 
@@ -226,12 +246,16 @@ async fn guest_ports(
         .filter(|port| port.is_pair())
         .filter_map(|port| {
             let (nsid, peer) = port.peer_nsid.zip(port.peer)?;
-            Some((nsid, peer, port.identity()))
+            Some(GuestPort {
+                nsid,
+                peer,
+                identity: port.identity(),
+            })
         })
         .collect())
 }
 
-/// Returns the container interface behind a port; `None` if it is in no container.
+/// Returns the container interface behind a port, or `None` if the port leads into no container.
 ///
 /// # Errors
 /// If the interface or its addresses cannot be read.
@@ -249,7 +273,7 @@ async fn interface(
     index: u32,
     identity: Option<&PortIdentity>,
 ) -> Result<Option<AttachedInterface>, NetError> {
-    // The container may end between the requests.
+    // The container may end before or between these requests, so a missing interface is no error.
     let Some(link) = nl.link_in(nsid, index).await? else {
         return Ok(None);
     };

@@ -14,7 +14,7 @@ use weave_types::ipv6_range::Ipv6Range;
 
 use crate::namespaces;
 
-/// Old and new range; `None` without IPv6 addresses.
+/// A change of the IPv6 range. `None` means that containers get no IPv6 addresses.
 #[derive(Clone, Copy, Debug)]
 pub struct RangeChange {
     /// IPv6 range before the change, if any.
@@ -27,14 +27,14 @@ impl RangeChange {
     /// Renumbers all containers, and removes the old addresses from the bridge.
     ///
     /// # Errors
-    /// If addresses cannot be changed. All others are changed nevertheless.
+    /// Fails if some addresses cannot be changed. The remaining containers are still renumbered.
     pub async fn apply(self, nl: &Netlink, bridge: &str) -> Result<(), NetError> {
         if self.old == self.new {
             return Ok(());
         }
 
         let mut errors = Vec::new();
-        // Only remove the bridge's old addresses here: the caller exposes the new ones.
+        // Only remove the bridge's old addresses here. The caller adds the new ones.
         let bridge = nl.link(bridge).await?;
         for address in nl.all_addresses_in(None, bridge.index).await? {
             if self.is_old(address.ip()) {

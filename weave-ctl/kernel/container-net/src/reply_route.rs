@@ -10,7 +10,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteScope};
+use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteScope};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use netlink_packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage as Message};
 use rtnetlink::RouteMessageBuilder;
@@ -22,15 +22,15 @@ use weave_netlink::{NetError, Netlink, underlay};
 
 use crate::namespaces;
 
-/// Priority of the rules, just before those of [`weave_netlink::routes`]. [`clear`] deletes by priority, so
-/// they must differ.
+/// Priority of the routing rules, just before those of [`weave_netlink::routes`]. The two must
+/// differ, because `clear` deletes rules by priority.
 const PRIORITY: u32 = 0x7764;
-/// Number of the routing table, to which the index of the container's interface is added.
+/// Base number of the routing tables. Each interface uses this number plus its index.
 const FIRST_TABLE: u32 = 0x7764_0000;
 
-/// Routes the replies of `server` through this host. `port`: host end of the server's interface.
-/// Returns `false` if the container is not found, or if the routes would disturb its other traffic.
-/// Idempotent.
+/// Routes the replies of `server` through this host. `port` is the host end of the server's
+/// interface. Returns `false` if the container is not found, or if the routes would disturb its
+/// other traffic. Repeating the call is harmless.
 ///
 /// # Errors
 /// If the container has ended, or the kernel refuses.
@@ -88,8 +88,8 @@ pub async fn ensure(
         RuleAttribute::SourcePortRange(ports),
     ]);
 
-    // The rule for UDP cannot match the source address: most UDP servers have none until the route
-    // is chosen.
+    // Match the source address only for TCP. Most UDP servers are bound to a wildcard address, so
+    // their replies have no source address until the route is chosen.
     if protocol == Protocol::Tcp {
         rule.header.src_len = if server.is_ipv4() { 32 } else { 128 };
         rule.attributes.push(RuleAttribute::Source(server.ip()));
@@ -106,9 +106,9 @@ fn route_through(table: u32, index: u32) -> RouteMessageBuilder<IpAddr> {
         .output_interface(index)
 }
 
-/// Returns whether the routing rule would divert no replies that must take another route. It would
-/// do so if the interface `index` has a router other than `gateway`, or, for UDP, if any route uses
-/// another interface.
+/// Returns whether the routing rule can be added without diverting replies that must take another
+/// route. There is a conflict if the interface `index` has a router other than `gateway`, or, for
+/// UDP, if any route uses another interface.
 async fn is_conflict_free(
     guest: &Netlink,
     index: u32,
@@ -119,11 +119,19 @@ async fn is_conflict_free(
 
     Ok(routes.iter().all(|route| {
         if route.attributes.contains(&RouteAttribute::Oif(index)) {
-!route.attributes.iter().any(|attribute| matches!(attribute, RouteAttribute::Gateway(router) if *router != gateway.into()))
+            !has_other_router(route, gateway)
         } else {
             protocol == Protocol::Tcp
         }
     }))
+}
+
+/// Returns whether a route leads through a router other than `gateway`.
+fn has_other_router(route: &RouteMessage, gateway: IpAddr) -> bool {
+    route.attributes.iter().any(|attribute| match attribute {
+        RouteAttribute::Gateway(router) => *router != gateway.into(),
+        _ => false,
+    })
 }
 
 fn rule(family: AddressFamily) -> RuleMessage {
@@ -134,8 +142,8 @@ fn rule(family: AddressFamily) -> RuleMessage {
     rule
 }
 
-/// Removes the rules from all attached containers. The routes are unused then, and vanish with the
-/// interface.
+/// Removes the routing rules from all attached containers. Their routes are left in place: nothing
+/// uses them any more, and they disappear with the interface.
 pub(super) async fn clear(nl: &Netlink) -> Result<(), NetError> {
     let known = namespaces::by_nsid(nl).await;
     let links = nl.links().await?;
@@ -162,7 +170,7 @@ pub(super) async fn clear(nl: &Netlink) -> Result<(), NetError> {
 /// Removes the NAT rules of all services from the host, and their routes from its containers.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// Fails if the NAT rules cannot be removed, or the containers cannot be listed or entered.
 pub async fn clear_services(nl: &Netlink) -> Result<(), NetError> {
     if rules::TABLES.list(nl.ns()).await.is_none() {
         return Ok(());

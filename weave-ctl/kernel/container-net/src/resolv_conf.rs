@@ -1,9 +1,9 @@
 //! Adds WeaveDNS to the `resolv.conf` of a container, and removes it again (control.md 2.5).
 //!
 //! WeaveDNS becomes the first nameserver and its domain the first search domain, before the
-//! existing ones. While the daemon does not run, the resolver uses the next nameserver as soon as
-//! WeaveDNS is closed or fails a query. Added lines are marked and replaced lines become comments,
-//! so that the change can be undone.
+//! existing ones. While the daemon is down, queries to WeaveDNS are refused or fail, and the
+//! resolver moves on to the next nameserver. Added lines are marked and replaced lines become
+//! comments, so that the change can be undone.
 
 use std::fmt::Write as _;
 use std::io;
@@ -22,7 +22,7 @@ const REPLACED: &str = "#weave# ";
 /// Result of [`add`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AddOutcome {
-    /// The file contains WeaveDNS.
+    /// The file now lists WeaveDNS as a nameserver.
     Added,
     /// The file is unchanged: it contains Docker's embedded DNS server, which is needed for names
     /// on Docker's networks.
@@ -37,9 +37,11 @@ pub fn read(path: &Path) -> io::Result<String> {
     container_file::read(path)
 }
 
-/// Returns the servers that Docker's embedded server asks, as Docker 28 notes them in the file: `#
-/// ExtServers: [host(192.0.2.1)]`. Returns `None` unless it asks all from the host. From inside the
-/// container, a VPN there may carry the queries.
+/// Returns the upstream servers of Docker's embedded DNS server, which Docker 28 lists in a comment
+/// such as `# ExtServers: [host(192.0.2.1)]`.
+///
+/// Returns `None` unless Docker queries all of them from the host. Queries that it sends from inside
+/// the container may take a different path, such as a VPN in the container.
 #[must_use]
 pub fn forwarders(text: &str) -> Option<Vec<IpAddr>> {
     let list = text
@@ -156,10 +158,12 @@ mod tests {
         let old = "# by Docker\ndomain old.example\nsearch corp.example WEAVE.local b.example\n\
                    nameserver 8.8.8.8\nnameserver 172.17.0.1\noptions ndots:2\n";
         std::fs::write(&path, old).unwrap();
-        // Twice with different domains, as after a restart of the daemon with other options.
+
+        // Add twice with different domains, as happens when the daemon restarts with other options.
         for domain in ["other.", "weave.local."] {
             assert_eq!(add(&path, SERVER, domain).unwrap(), AddOutcome::Added);
         }
+
         let new = std::fs::read_to_string(&path).unwrap();
         let effective: Vec<&str> = new.lines().filter(|l| !l.starts_with('#')).collect();
         assert_eq!(
@@ -171,6 +175,7 @@ mod tests {
                 "options ndots:2"
             ]
         );
+
         for _ in 0..2 {
             remove(&path).unwrap();
             assert_eq!(std::fs::read_to_string(&path).unwrap(), old);
@@ -182,12 +187,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("resolv.conf");
         std::fs::write(&path, "").unwrap();
+
         add(&path, SERVER, "weave.local.").unwrap();
         let new = std::fs::read_to_string(&path).unwrap();
         assert!(
             new.contains("search weave.local\nnameserver 172.17.0.1\n"),
             "{new}"
         );
+
         remove(&path).unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "");
     }
@@ -198,13 +205,16 @@ mod tests {
         let [path, link] = ["resolv.conf", "link"].map(|name| dir.path().join(name));
         let embedded = "nameserver 127.0.0.11\noptions ndots:0\n";
         std::fs::write(&path, embedded).unwrap();
+
         assert_eq!(
             add(&path, SERVER, "weave.local.").unwrap(),
             AddOutcome::Embedded
         );
+
         std::os::unix::fs::symlink(&path, &link).unwrap();
         assert!(add(&link, SERVER, "weave.local.").is_err());
         assert_eq!(std::fs::read_to_string(&path).unwrap(), embedded);
+
         std::fs::write(&path, "x".repeat(65_537)).unwrap();
         assert!(add(&path, SERVER, "weave.local.").is_err());
         assert!(add(dir.path(), SERVER, "weave.local.").is_err());
@@ -216,6 +226,7 @@ mod tests {
             forwarders(&format!("nameserver 127.0.0.11\n# ExtServers: [{list}]\n"))
                 .map(|all| all.len())
         };
+
         assert_eq!(count("host(192.0.2.1) host(2001:db8::1)"), Some(2));
         assert_eq!(count("host(127.0.0.53) 192.0.2.1"), None);
         assert_eq!(count(""), None);

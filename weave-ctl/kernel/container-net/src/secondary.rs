@@ -1,9 +1,9 @@
 //! Secondary ports: the host ends of the interfaces that other programs have given an attached
 //! container, such as Docker's `eth0` (control.md 6.9).
 //!
-//! Such a port has [`DeviceMark::Secondary`] until its container is detached, whatever the
-//! container does to its weave interface. Its alias has the addresses that the interface had first,
-//! so the container cannot choose others later.
+//! Such a port keeps [`DeviceMark::Secondary`] until its container is detached, whatever the
+//! container does to its weave interface. Its alias records the interface's initial addresses, so
+//! that the container cannot switch to others later.
 
 use std::collections::BTreeSet;
 
@@ -17,33 +17,35 @@ use weave_netlink::{NetError, Netlink, Netns};
 use crate::docker_veth;
 use weave_types::address::IpNetwork;
 
-/// Interface inside a container, with the place that it leads to.
+/// An interface inside a container, together with what it is connected to.
 #[derive(Debug)]
 pub struct GuestInterface {
     /// The device, as the container sees it.
     pub link: Link,
-    /// Its other end.
+    /// What the interface is connected to.
     pub end: OtherEnd,
 }
 
-/// Other end of an interface.
+/// What a container's interface is connected to.
 #[derive(Debug)]
 pub enum OtherEnd {
-    /// Inside the container: loopback, a tunnel over another interface, or a device of nested
-    /// containers.
+    /// The interface stays inside the container: it is the loopback device, a tunnel over another
+    /// interface, or a device of nested containers.
     Inside,
-    /// Port of the weave bridge.
+    /// The other end is a port of the weave bridge.
     Weave,
-    /// Veth that leads nowhere yet, such as one on Docker's bridge for a named network.
+    /// The other end is a veth that is not connected to anything yet, for example because it is
+    /// still on Docker's bridge for a named network.
     Gated,
-    /// Another device of this host.
+    /// The other end is this device of the host, which weave can filter as a secondary port.
     Host(Box<Link>),
-    /// A network card, macvlan, or a pair into another namespace. No filter on this host sees only
-    /// its frames.
+    /// The interface is a network card, a macvlan device, or a pair into another namespace. weave
+    /// can't filter it, because no device of the host carries only its frames.
     Elsewhere,
 }
 
-/// Returns the interfaces of the container with the namespace `nsid`; `None` unless it is attached.
+/// Returns the interfaces of the container with the namespace ID `nsid`, or `None` if it has no
+/// weave interface.
 ///
 /// # Errors
 /// If the kernel does not list the devices.
@@ -83,8 +85,8 @@ async fn end_of(nl: &Netlink, nsid: i32, link: &Link) -> Result<OtherEnd, NetErr
     })
 }
 
-/// Returns the addresses that the host sees of an interface in the namespace `nsid`; `None` until
-/// its runtime has set it up.
+/// Returns the current MAC and IP addresses of an interface in the namespace `nsid`, or `None` if
+/// its runtime has not set it up yet.
 ///
 /// # Errors
 /// If the kernel does not list the addresses.
@@ -103,7 +105,8 @@ pub async fn identity(
         .map(|mac| PortIdentity::new(mac, addresses.iter().map(IpNetwork::ip))))
 }
 
-/// Makes a device a secondary port, and returns its new state. An existing alias stays.
+/// Marks a device as a secondary port, and returns its new state. `identity` is stored only if the
+/// device has no alias yet.
 ///
 /// # Errors
 /// If the device is gone, or the kernel refuses.
@@ -119,7 +122,7 @@ pub async fn adopt(
     nl.link(&port.name).await
 }
 
-/// Undoes [`adopt`]. Does nothing for other devices.
+/// Undoes [`adopt`]. Does nothing if the device is not a secondary port.
 ///
 /// # Errors
 /// If the device is gone, or the kernel refuses.
@@ -133,8 +136,8 @@ pub async fn release(nl: &Netlink, port: &Link) -> Result<(), NetError> {
     DeviceMark::Secondary.set(nl, port, false).await
 }
 
-/// Returns the secondary ports that lead into a container without a weave interface. `links` are
-/// all devices of the host.
+/// Returns the secondary ports that lead into a container without a weave interface. `links` must
+/// list all devices of the host.
 #[must_use]
 pub fn orphans(links: &[Link]) -> Vec<&Link> {
     let attached: BTreeSet<_> = links
@@ -152,10 +155,10 @@ pub fn orphans(links: &[Link]) -> Vec<&Link> {
         .collect()
 }
 
-/// Returns whether a device leads into a namespace.
+/// Returns whether the other end of `port` is in the namespace `ns`.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// Fails if the ID of the namespace cannot be read.
 pub async fn leads_into(nl: &Netlink, port: &Link, ns: &Netns) -> Result<bool, NetError> {
     Ok(nl.nsid_of(ns).await? == port.peer_nsid)
 }

@@ -1,8 +1,8 @@
-//! Bridge `weave` and its ports: VXLAN devices and the TAP device of the overlay, veth pairs of
+//! The bridge `weave` and its ports: the overlay's VXLAN and TAP devices, and the veth pairs of
 //! containers (wire.md 9.2 to 9.4).
 //!
-//! The `ensure` functions create a device or bring an existing one back to the right settings, so
-//! they serve both the start and later repairs. [`delete_all`] removes the devices again.
+//! The `ensure` functions create a device or restore the settings of an existing one, so they are
+//! used both at startup and for later repairs. [`delete_all`] removes the devices again.
 
 use netlink_packet_route::link::{BridgeStpState, InfoKind, InfoVxlan, LinkAttribute};
 use netlink_packet_route::neighbour::{
@@ -36,8 +36,8 @@ pub const WEAVE_NET_DATAPATH: &str = "datapath";
 pub const MAX_MTU: u32 = 65535;
 /// Size of the outer IPv6, UDP and VXLAN headers and the inner Ethernet header, in bytes.
 const VXLAN_OVERHEAD: u32 = 70;
-/// Minimum MTU of a bridge port, in bytes. The size limit of the overlay is applied per packet, not
-/// by the MTU.
+/// Minimum MTU of a bridge port, in bytes. Ports accept frames as large as possible, because the
+/// overlay checks the size of each packet itself instead of relying on the port's MTU.
 pub(crate) const MIN_PORT_MTU: u32 = MAX_MTU - VXLAN_OVERHEAD;
 
 /// Role of a VXLAN device in the bridge.
@@ -45,11 +45,11 @@ pub(crate) const MIN_PORT_MTU: u32 = MAX_MTU - VXLAN_OVERHEAD;
 pub enum VxlanRole {
     /// The bridge floods frames to this device.
     Main,
-    /// The device serves a further UDP port, and gets no flooded frames.
+    /// The device receives on an additional UDP port. The bridge floods no frames to it.
     Additional,
 }
 
-/// Returns whether a device name is that of the host end of a container interface.
+/// Returns whether `name` belongs to the host end of a container's interface.
 #[must_use]
 pub fn is_port(name: &str) -> bool {
     name.starts_with(HOST_END) || name.starts_with(PLUGIN_HOST_END)
@@ -64,7 +64,7 @@ pub struct BridgeConfig {
     pub mac: Mac,
     /// MTU of the overlay, in bytes. Containers inherit it.
     pub mtu: u32,
-    /// Range that gives containers IPv6 addresses; `None` if they have none.
+    /// Range from which containers get their IPv6 addresses, or `None` if IPv6 is off.
     pub ipv6: Option<Ipv6Range>,
 }
 
@@ -76,7 +76,8 @@ pub struct BridgeConfig {
 pub async fn ensure(nl: &Netlink, config: &BridgeConfig) -> Result<Link, NetError> {
     let name = &config.name;
     if nl.find_link(name).await?.is_none() {
-        // udev replaces a random address, and might do so after the right one has been set.
+        // Create the bridge with its final MAC address. udev replaces randomly generated addresses,
+        // and could otherwise overwrite ours just after we have set it.
         let message = LinkMessageBuilder::<LinkBridge>::new(name)
             .address(config.mac.to_vec())
             .build();
@@ -86,8 +87,9 @@ pub async fn ensure(nl: &Netlink, config: &BridgeConfig) -> Result<Link, NetErro
     let bridge = nl.link(name).await?;
     check_kind(&bridge)?;
 
-    // Multicast snooping would not flood to the overlay port, which joins no group. The message has
-    // no name: Linux before 6.2 refuses changes that contain a name while the device is up.
+    // Turn off multicast snooping: the overlay port joins no groups, so it would get no multicast.
+    // Identify the bridge by index only, because Linux before 6.2 rejects a request that contains
+    // a name while the device is up.
     let options = LinkMessageBuilder::<LinkBridge>::new_with_info_kind(InfoKind::Bridge)
         .index(bridge.index)
         .stp_state(BridgeStpState::Disabled)
@@ -96,7 +98,7 @@ pub async fn ensure(nl: &Netlink, config: &BridgeConfig) -> Result<Link, NetErro
     nl.change_link(&format!("set up bridge {name}"), options)
         .await?;
 
-    // An address set explicitly after creation does not change with the ports.
+    // Set the MAC address explicitly, so that the kernel won't change it as ports come and go.
     nl.set_mac(&bridge, config.mac).await?;
     nl.set_mtu(&bridge, config.mtu).await?;
     apply_sysctls(nl, name).await?;
@@ -106,8 +108,8 @@ pub async fn ensure(nl: &Netlink, config: &BridgeConfig) -> Result<Link, NetErro
     nl.link(name).await
 }
 
-/// Returns the type of a bridge in Weave Net's terms (control.md 7.1), derived from its devices, so
-/// that no daemon is needed. `None` if the bridge does not exist.
+/// Returns the name that Weave Net uses for this type of bridge (control.md 7.1), or `None` if the
+/// bridge does not exist. The type is derived from the host's devices, so no daemon is needed.
 ///
 /// # Errors
 /// [`NetError::WrongKind`] if the device is not a bridge. Also fails if the name is invalid or the
@@ -122,7 +124,8 @@ pub async fn kind(nl: &Netlink, name: &str) -> Result<Option<&'static str>, NetE
     check_kind(&bridge)?;
 
     let links = nl.links().await?;
-    // A VXLAN device or datapath of weave, or the datapath of an earlier Weave Net.
+    // The fast path is in use if the bridge has a VXLAN port, or if there is an Open vSwitch
+    // datapath that weave or Weave Net has created.
     let is_fast = links.iter().any(|link| {
         link.name == WEAVE_NET_DATAPATH
             || ovs_devices::is_datapath(link)
@@ -135,7 +138,8 @@ pub async fn kind(nl: &Netlink, name: &str) -> Result<Option<&'static str>, NetE
 pub(crate) fn check_kind(bridge: &Link) -> Result<(), NetError> {
     match bridge.kind.as_deref() {
         _ if bridge.is(&InfoKind::Bridge) => Ok(()),
-        // Older kernels report no kind for a datapath (wire.md 9.1).
+        // Older kernels report no kind for an Open vSwitch datapath, so treat a device without a
+        // kind as one (wire.md 9.1).
         None | Some("openvswitch") => Err(NetError::OvsBridge),
         Some(_) => Err(NetError::wrong_kind(bridge, "bridge")),
     }
@@ -148,7 +152,8 @@ pub(crate) fn check_kind(bridge: &Link) -> Result<(), NetError> {
 pub async fn apply_sysctls(nl: &Netlink, name: &str) -> Result<(), NetError> {
     check_name(name)?;
     let mut settings = sysctls(name);
-    // By default the kernel answers ARP requests for the addresses of all its interfaces.
+    // Answer ARP requests only for the bridge's own addresses. By default the kernel would answer
+    // for the addresses of all the host's interfaces.
     settings.push((format!("net/ipv4/conf/{name}/arp_ignore"), "1"));
     nl.ns().sysctl(settings).await
 }
@@ -197,8 +202,8 @@ pub async fn add_overlay_port(
 ) -> Result<Link, NetError> {
     set_max_mtu(nl, link).await?;
     if link.master != Some(bridge.index) {
-        // Until the port is isolated, the bridge would flood the frames of other hosts to it, and
-        // their senders would be learnt as local.
+        // Keep the device down until it is isolated. Otherwise the bridge would flood frames from
+        // other hosts to it, and their senders would be mistaken for local containers.
         nl.set_down(link).await?;
     }
     add_port(nl, link, bridge).await?;
@@ -221,7 +226,8 @@ pub async fn add_overlay_port(
 
 /// Sets an overlay device up, and returns its new state.
 pub(crate) async fn bring_up(nl: &Netlink, link: &Link) -> Result<Link, NetError> {
-    // A port needs no addresses, and its IPv6 neighbour discovery would be flooded to all peers.
+    // Disable IPv6, or the port's neighbour discovery would be flooded to all peers. A port needs
+    // no addresses anyway.
     ipv6::disable(nl, &link.name).await?;
     nl.set_up(link).await?;
     nl.link(&link.name).await
@@ -236,9 +242,9 @@ pub(crate) async fn set_max_mtu(nl: &Netlink, link: &Link) -> Result<(), NetErro
 }
 
 /// Creates the VXLAN device `name` and adds it to the bridge. An existing device is kept, or
-/// replaced if it has other settings. The device takes the tunnel key from packet metadata: BPF or
-/// tc sets the key and requests a zero UDP checksum. The device receives such packets also over
-/// IPv6.
+/// replaced if its settings differ. The device takes the tunnel key from packet metadata, where a
+/// BPF program or tc filter sets it and requests a zero UDP checksum. The device accepts packets
+/// with a zero checksum over IPv6 too.
 ///
 /// Only one device may be the main one, otherwise flooded frames would be sent twice.
 ///
@@ -259,8 +265,8 @@ pub async fn ensure_vxlan(
     ensure_vxlan_for(nl, name, port, bridge, Some(flags)).await
 }
 
-/// As [`ensure_vxlan`]. Without `flags`, `bridge` is a datapath of Open vSwitch, to which the
-/// caller adds the device.
+/// Implements [`ensure_vxlan`] for both kinds of fast path. If `flags` is `None`, `bridge` is an
+/// Open vSwitch datapath, and the caller must add the device to it.
 pub(crate) async fn ensure_vxlan_for(
     nl: &Netlink,
     name: &str,
@@ -305,7 +311,7 @@ pub(crate) async fn ensure_vxlan_for(
     }
 
     let link = nl.link(name).await?;
-    // The kernel opens the UDP socket when the device is set up.
+    // Bringing the device up opens its UDP socket, so this is where a port conflict shows up.
     let result = match flags {
         Some(flags) => add_overlay_port(nl, &link, bridge, flags).await,
         None => ovs_devices::prepare_port(nl, &link)
@@ -314,7 +320,7 @@ pub(crate) async fn ensure_vxlan_for(
     };
 
     if result.is_err() && found.is_none() {
-        // The first error is reported; an error of the cleanup is ignored.
+        // Delete the device that we just created, but report the original error even if that fails.
         let _ = nl.delete(&link).await;
     }
     result.map_err(|error| explain_vxlan_error(error, name, port))
@@ -371,7 +377,7 @@ pub async fn remove_port(nl: &Netlink, link: &Link) -> Result<(), NetError> {
 /// Removes the host end of a container interface from its bridge and adds it again with the correct
 /// port options.
 ///
-/// `hairpin`: whether the bridge may send frames of the container back to it.
+/// `hairpin` allows the bridge to send the container's frames back to the container.
 ///
 /// # Errors
 /// If the device or the bridge is gone, or the kernel refuses a port setting.
@@ -389,14 +395,18 @@ pub async fn reset_container_port(
 }
 
 /// Sets whether the bridge may send frames back through the port on which they arrived.
+///
+/// # Errors
+/// Fails if the port is gone, or the kernel rejects the setting.
 pub async fn set_hairpin(nl: &Netlink, port: &Link, hairpin: bool) -> Result<(), NetError> {
     let action = format!("set hairpin mode of {}", port.name);
     let options = LinkBridgePort::new(port.index).hairpin(hairpin).build();
     nl.change_link(&action, options).await
 }
 
-/// Gives the bridge a permanent entry for the MAC address behind a port, and stops flooding unicast
-/// to that port. `None` undoes both. `earlier` is the address of the last call.
+/// Adds a permanent forwarding entry that ties `mac` to `port`, and stops flooding unknown unicast
+/// to that port. If `mac` is `None`, flooding resumes instead. `earlier` is the address that the
+/// previous call pinned; its entry is removed unless it equals `mac`.
 ///
 /// # Errors
 /// If the kernel refuses the new entry or the port setting.
@@ -426,7 +436,7 @@ pub async fn pin_mac(
 
 /// Describes an entry of the bridge's forwarding database that ties a MAC address to a port.
 fn permanent_entry(port: &Link, mac: Mac) -> NeighbourMessage {
-    /// `NTF_STICKY` (Linux 4.20): a frame at another port does not move the entry.
+    /// `NTF_STICKY` (Linux 4.20) keeps the entry in place when its address appears on another port.
     const STICKY: u8 = 1 << 6;
 
     let mut message = NeighbourMessage::default();
@@ -486,6 +496,7 @@ fn is_overlay_vxlan(link: &Link) -> bool {
     link.is(&InfoKind::Vxlan) && link.name.starts_with(VXLAN_PREFIX)
 }
 
+/// Returns whether weave has created this device. `bridge` is the index of the weave bridge.
 fn is_ours(link: &Link, bridge: Option<u32>) -> bool {
     let is_in_bridge = bridge.is_some() && link.master == bridge;
     let is_our_pair = link.is_pair() && link.name.starts_with(VETH_PREFIX);
@@ -515,7 +526,7 @@ pub async fn exposed(
 /// Returns the bridge to which containers are attached.
 ///
 /// # Errors
-/// If it is missing, or another kind of device has its name.
+/// Fails if the bridge is missing, or its name belongs to another kind of device.
 pub async fn find(nl: &Netlink, name: &str) -> Result<Link, NetError> {
     let bridge = nl
         .find_link(name)
@@ -552,6 +563,7 @@ mod tests {
         ip(nl.ns(), "link add vethwepl1 mtu 900 type veth peer name x").await;
         ip(nl.ns(), "link set vethwepl1 master weave").await;
         ip(nl.ns(), "link set weave down address 02:00:00:00:00:01").await;
+
         let kept = ensure(&nl, &config(65535)).await.unwrap();
         assert_eq!(kept.index, created.index);
 
@@ -561,6 +573,7 @@ mod tests {
         assert!(seen["flags"].as_array().unwrap().contains(&"UP".into()));
         assert_eq!(seen["linkinfo"]["info_data"]["stp_state"], 0);
         assert_eq!(seen["linkinfo"]["info_data"]["mcast_snooping"], 0);
+
         for (path, value) in [
             ("net/ipv4/neigh/weave/base_reachable_time_ms", "5000"),
             ("net/ipv4/neigh/weave/delay_first_probe_time", "2"),
@@ -570,6 +583,7 @@ mod tests {
         ] {
             assert_eq!(sysctl(nl.ns(), path).await, value, "{path}");
         }
+
         let exposed = exposed(&nl, "weave").await.unwrap();
         assert_eq!(exposed, (MAC, vec!["10.32.0.1/12".parse().unwrap()]));
     }
@@ -579,11 +593,13 @@ mod tests {
     async fn a_device_of_another_kind_with_the_bridge_name_is_refused() {
         let nl = new_host().await;
         ip(nl.ns(), "link add weave type veth peer name x").await;
+
         let error = ensure(&nl, &config(1376)).await.unwrap_err().to_string();
         assert!(
             error.contains("\"weave\" exists and is of kind veth"),
             "{error}"
         );
+
         let ovs = Link {
             kind: Some("openvswitch".to_owned()),
             ..Link::default()
@@ -596,6 +612,7 @@ mod tests {
     async fn overlay_ports_flood_only_through_the_main_one() {
         let nl = new_host().await;
         let bridge = ensure(&nl, &config(1376)).await.unwrap();
+
         for (name, port, flood) in [
             ("vxlan-6784", 6784, true),
             ("vxlan-7000", 7000, false),
@@ -610,6 +627,7 @@ mod tests {
             assert_eq!((link.master, link.up), (Some(bridge.index), true));
             assert!(link.mtu >= MIN_PORT_MTU);
         }
+
         for (name, port, flood) in [("vxlan-6784", 6784, true), ("vxlan-7000", 7000, false)] {
             let seen = ip_link(nl.ns(), name).await;
             let info = &seen["linkinfo"]["info_data"];
@@ -640,8 +658,10 @@ mod tests {
             isolated: true,
             flood: false,
         };
+
         let tap = nl.link("tap0").await.unwrap();
         add_overlay_port(&nl, &tap, &bridge, flags).await.unwrap();
+
         loop {
             if let crate::watch::KernelChange::Link(link) = changes.next().await.unwrap()
                 && link.up
@@ -662,6 +682,7 @@ mod tests {
             .run(|| UdpSocket::bind("0.0.0.0:6784").unwrap())
             .await
             .unwrap();
+
         let error = ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, VxlanRole::Main)
             .await
             .unwrap_err();
@@ -690,9 +711,11 @@ mod tests {
         let nl = new_host().await;
         let bridge = ensure(&nl, &config(1376)).await.unwrap();
         ip(nl.ns(), "link add vxlan-6784 type vxlan id 1 dstport 6784").await;
+
         let link = ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, VxlanRole::Main)
             .await
             .unwrap();
+
         assert_eq!(
             link.vxlan,
             Some(Vxlan {
@@ -722,12 +745,14 @@ mod tests {
         ] {
             ip(nl.ns(), command).await;
         }
+
         let mut removed = delete_all(&nl, "weave").await.unwrap();
         removed.sort();
         assert_eq!(removed, ["vethwepl123", "vethwepl9", "vxlan-6784", "weave"]);
         for left in ["docker0", "vethweother", "vethwl1", "vxlan-1"] {
             assert!(nl.find_link(left).await.unwrap().is_some(), "{left}");
         }
+
         assert!(delete_all(&nl, "weave").await.unwrap().is_empty());
     }
 }

@@ -1,15 +1,16 @@
-//! Detects changes that other programs have made to the bridge and its ports. Pure functions: the
-//! input is the state of a device, the output a description of the fault that is logged after the
-//! name of the device.
+//! Detects changes that other programs have made to the bridge and its ports.
+//!
+//! These are pure functions. Each takes the state of a device and returns a description of its
+//! fault, such as "was down", which the caller logs after the name of the device.
 
 use weave_netlink::link::Link;
 
 use crate::bridge::{BridgeConfig, MIN_PORT_MTU, PortFlags};
 use crate::ipv6;
 
-/// Fault: the device does not exist.
+/// The fault reported for a device that does not exist.
 pub(crate) const MISSING: &str = "was gone";
-/// Fault: the port is in no bridge, or in another one.
+/// The fault reported for a port that has been removed from the weave bridge.
 pub const NOT_IN_BRIDGE: &str = "was not in the bridge";
 
 /// Returns the description of the first fault whose condition is true.
@@ -45,8 +46,8 @@ pub fn bridge_fault(wanted: &BridgeConfig, found: Option<&Link>) -> Option<&'sta
     ])
 }
 
-/// Returns the first fault of a bridge port, if any. `flags`: expected options of an overlay port;
-/// `None` for the port of a container.
+/// Returns the first fault of a bridge port, if any. `flags` contains the expected options of an
+/// overlay port, and is `None` for the port of a container.
 #[must_use]
 pub fn port_fault(
     found: Option<&Link>,
@@ -57,7 +58,8 @@ pub fn port_fault(
         return Some(MISSING);
     };
 
-    // Weave Net gave container ports the MTU of the bridge, which is sufficient.
+    // For a container's port, accept any MTU down to the bridge's. Weave Net created its ports
+    // with that MTU, and it is sufficient.
     let min_mtu = flags.map_or(bridge.mtu, |_| MIN_PORT_MTU);
     let port = found.port.unwrap_or_default();
     let has_wrong_options = flags.is_some_and(|flags| {
@@ -95,6 +97,7 @@ mod tests {
             ipv6: None,
         };
         assert_eq!(bridge_fault(&config, None), Some(MISSING));
+
         for (change, fault) in [
             ("link show", None),
             ("link set weave down", Some("was down")),
@@ -113,6 +116,7 @@ mod tests {
             let found = nl.find_link("weave").await.unwrap();
             assert_eq!(bridge_fault(&config, found.as_ref()), fault, "{change}");
         }
+
         let bridge = bridge::ensure(&nl, &config).await.unwrap();
         assert_eq!(bridge_fault(&config, Some(&bridge)), None);
 
@@ -122,6 +126,7 @@ mod tests {
             isolated: true,
             flood: false,
         };
+
         for (change, container, overlay) in [
             ("link show", None, None),
             (
@@ -155,6 +160,7 @@ mod tests {
                 overlay,
                 "{change}"
             );
+
             reset_container_port(&nl, &found, &bridge, true)
                 .await
                 .unwrap();
@@ -166,7 +172,9 @@ mod tests {
             );
             assert!(found.port.unwrap().hairpin);
         }
+
         assert_eq!(port_fault(None, &bridge, None), Some(MISSING));
+
         let blocked = Link {
             master: Some(bridge.index),
             mtu: bridge.mtu,
@@ -178,7 +186,8 @@ mod tests {
             port_fault(Some(&blocked), &bridge, None),
             Some("was blocked")
         );
-        // A port without a carrier never forwards: no fault.
+
+        // A port without a carrier never forwards, so that doesn't count as a fault.
         let idle = Link {
             running: false,
             ..blocked

@@ -3,6 +3,6 @@
 
 /// Name prefix of the host ends of the network plugin's interfaces.
 pub const PLUGIN_HOST_END: &str = "vethwl";
-/// Name of the bridge that Docker shares among the containers of all plugin networks, and of its
-/// Docker network.
+/// Name of the bridge that Docker shares among the containers of all plugin networks. The Docker
+/// network that owns this bridge has the same name.
 pub const GWBRIDGE: &str = "docker_gwbridge";

@@ -6,14 +6,14 @@
 //! weave 0a:1b:2c:3d:4e:5f 10.32.0.1 fd12:3456:789a::1
 //! weave 0a:1b:2c:3d:4e:5f 10.32.0.1 fd12:3456:789a::1 10.32.0.2 ::2      also fd12:3456:789a::2
 //! weave 0a:1b:2c:3d:4e:5f +10.47.255.10/32 10.32.0.1                     with `--allow-source`
-//! weave 0a:1b:2c:3d:4e:5f =62:73:84:95:a6:b7 10.32.0.1                   with a substitute
+//! weave 0a:1b:2c:3d:4e:5f =62:73:84:95:a6:b7 10.32.0.1                   with a substitute MAC
 //! ```
 //!
-//! The first half of an IPv6 address is omitted if it is the same as that of the IPv6 address
-//! before.
+//! To save space, the upper 64 bits of an IPv6 address are omitted if they equal those of the
+//! previous IPv6 address.
 //!
-//! Addresses for which the alias has no room are in alternative names of the interface, such as
-//! `weave1f-10.32.0.30,10.32.0.31` with the hexadecimal interface index.
+//! Addresses that don't fit into the alias are stored in alternative names of the interface, such
+//! as `weave1f-10.32.0.30,10.32.0.31`, where `1f` is the hexadecimal interface index.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
@@ -25,17 +25,17 @@ use weave_types::sources::Sources;
 
 /// Prefix of aliases written by weave. Other aliases are ignored.
 const PREFIX: &str = "weave ";
-/// Beginning of the word with the substitute for the Ethernet address.
+/// Prefix of the word in an alias that contains the substitute MAC address.
 const SUBSTITUTE: &str = "=";
-/// Beginning of the word with the additional sources.
+/// Prefix of the word in an alias that lists the sources permitted by `--allow-source`.
 const SOURCES: &str = "+";
 /// Maximum length of an alias in bytes (`IFALIASZ`, with the terminating zero).
 const MAX_LEN: usize = 255;
 /// Maximum length of an alternative name in bytes (`ALTIFNAMSIZ`, with the terminating zero).
 const MAX_NAME_LEN: usize = 127;
-/// Maximum number of alternative names with addresses. The kernel lists no interfaces at all to
-/// many programs if the description of one exceeds about 3,700 bytes, and a change needs room for a
-/// few more names.
+/// Maximum number of alternative names used for addresses. If the netlink description of a single
+/// interface exceeds about 3,700 bytes, many programs can no longer list any interfaces. The limit
+/// also leaves room for the few extra names that exist during an update.
 const MAX_NAMES: usize = 10;
 /// Bits of an IPv6 address that identify its interface.
 const INTERFACE_ID_MASK: u128 = u64::MAX as u128;
@@ -45,12 +45,12 @@ const INTERFACE_ID_MASK: u128 = u64::MAX as u128;
 pub struct PortIdentity {
     /// Ethernet address of the container's interface.
     pub mac: Mac,
-    /// Ethernet address that others see in its place.
+    /// Ethernet address that replaces `mac` on the bridge, if the port translates addresses.
     pub substitute: Option<Mac>,
-    /// IPv4 and IPv6 addresses that the container has been given. The link-local IPv6 address that
-    /// follows from the Ethernet address is always allowed, and not listed.
+    /// IPv4 and IPv6 addresses assigned to the container. The link-local IPv6 address derived from
+    /// the Ethernet address is always allowed, and is not listed.
     pub addrs: Vec<IpAddr>,
-    /// Addresses that it may use besides those.
+    /// Additional source addresses that the container may use, from `--allow-source`.
     pub sources: Sources,
 }
 
@@ -157,19 +157,20 @@ impl PortIdentity {
         )
     }
 
-    /// Stores the identity at the interface with this index. Addresses that were stored before and
-    /// are still wanted are permitted all the time.
+    /// Stores the identity on the interface with this index. Addresses that belong to both the old
+    /// and the new identity remain permitted throughout the update.
     ///
     /// # Errors
-    /// If an address cannot be stored, and so could not be validated. Nothing is changed then.
+    /// Fails without changing anything if an address is reserved or there are too many to store.
+    /// Also fails if the kernel rejects a request.
     pub async fn write(&self, nl: &Netlink, index: u32) -> Result<(), NetError> {
         const ACTION: &str = "store the addresses of the container";
         let link = nl.link_by_index(index).await?;
         let old = link.as_ref().map(address_names).unwrap_or_default();
         let (alias, names) = self.lay_out(index, &old)?;
 
-        // New names come before the alias, and old ones go after it, so that no address that stays
-        // is ever missing.
+        // Add the new names, then replace the alias, and only then remove the old names. That way an
+        // address that moves between them is listed somewhere at all times.
         nl.add_names(ACTION, index, names_only_in(&names, &old))
             .await?;
         nl.set_alias(ACTION, index, alias).await?;
@@ -177,11 +178,12 @@ impl PortIdentity {
             .await
     }
 
-    /// Divides the addresses between the alias and alternative names. Full names in `old` are kept
-    /// if possible.
+    /// Distributes the addresses over the alias and alternative names, and returns both. Names in
+    /// `old` that are full are reused if all their addresses still need a place.
     fn lay_out(&self, index: u32, old: &[String]) -> Result<(String, Vec<String>), NetError> {
         let addrs = &self.addrs;
-        // Such an address would be read as the second half of another one.
+        // Reject IPv6 addresses whose upper 64 bits are zero. They look like the short form, and
+        // would be read back with the prefix of the previous address.
         let reserved = addrs
             .iter()
             .find(|addr| matches!(addr, IpAddr::V6(ip) if ip.to_bits() <= INTERFACE_ID_MASK));
@@ -228,7 +230,7 @@ impl PortIdentity {
     }
 }
 
-/// Returns those of `names` that are not in `others`.
+/// Returns the entries of `names` that are not in `others`.
 fn names_only_in(names: &[String], others: &[String]) -> Vec<String> {
     names
         .iter()
@@ -237,12 +239,13 @@ fn names_only_in(names: &[String], others: &[String]) -> Vec<String> {
         .collect()
 }
 
-/// Returns the start of the alternative names with addresses. Names must be unique on a host.
+/// Returns the prefix of the alternative names that list a port's addresses. It includes the
+/// interface index, because names must be unique on a host.
 fn name_prefix(index: u32) -> String {
     format!("weave{index:x}-")
 }
 
-/// Returns those alternative names of a port that list addresses.
+/// Returns the alternative names of a port that list addresses.
 fn address_names(port: &Link) -> Vec<String> {
     let prefix = name_prefix(port.index);
     port.alternative_names
@@ -252,8 +255,8 @@ fn address_names(port: &Link) -> Vec<String> {
         .collect()
 }
 
-/// Returns the text for as many of the first addresses as fit into `room` bytes, at least one, and
-/// the other addresses.
+/// Formats as many leading addresses as fit into `room` bytes, but at least one. Returns the text
+/// and the remaining addresses.
 fn take_fitting(
     addrs: &[IpAddr],
     room: usize,
@@ -264,7 +267,7 @@ fn take_fitting(
     (text(some), rest)
 }
 
-/// Formats addresses, IPv6 ones in their short form where possible.
+/// Formats each address as a word, using the short form of IPv6 addresses where possible.
 fn words(addrs: &[IpAddr]) -> Vec<String> {
     let mut network = 0;
     let mut words = Vec::new();
@@ -291,7 +294,8 @@ fn parse_all<'a>(words: impl IntoIterator<Item = &'a str>) -> Option<Vec<IpAddr>
         .collect()
 }
 
-/// Parses one address of an alias. `network`: first half of the IPv6 address before it, or 0.
+/// Parses one address of an alias. `network` tracks the upper 64 bits of the previous IPv6
+/// address, which complete an address in short form. It starts at 0.
 fn parse(word: &str, network: &mut u128) -> Option<IpAddr> {
     let mut addr: IpAddr = word.parse().ok()?;
     if let IpAddr::V6(ip) = &mut addr {
@@ -335,6 +339,7 @@ mod tests {
             let identity = PortIdentity::new(MAC, ips(addrs));
             assert_eq!(identity.to_alias(), alias);
             assert_eq!(identity.addrs, ips(addrs));
+
             let allowing = identity
                 .clone()
                 .seen_as(Some([2; 6]))
@@ -369,6 +374,7 @@ mod tests {
             assert_eq!(BTreeSet::from_iter(&read), BTreeSet::from_iter(addrs));
             old = address_names(&link);
         };
+
         for count in 0..=addrs.len() {
             store(&addrs[..count]);
         }
@@ -376,6 +382,7 @@ mod tests {
             addrs.remove(addrs.len() % 2 * addrs.len() / 2);
             store(&addrs);
         }
+
         let numbered = |count, form: fn(usize) -> String| (1..=count).map(form).collect::<String>();
         for (text, fits) in [
             (numbered(100, |i| format!("192.168.{i}.1 ")), true),

@@ -8,11 +8,21 @@ use weave_types::address::Cidr;
 
 use crate::bridge::{self, MAX_MTU};
 
-/// Name prefixes of the end on the weave bridge and of the end on the other bridge.
+/// Name prefix of the veth end on the weave bridge.
 const OUR_END: &str = "vethwebl";
+/// Name prefix of the veth end on the other bridge.
 const OTHER_END: &str = "vethwebg";
 /// Maximum length of a device name.
 const MAX_NAME: usize = 15;
+
+/// A veth pair that connects the weave bridge to another bridge.
+#[derive(Debug)]
+struct BridgePair {
+    /// The end on the weave bridge.
+    near: Link,
+    /// The end on the other bridge.
+    far: Link,
+}
 
 /// Connects the bridge `other` to the bridge `weave`. Idempotent. Returns the addresses of all
 /// connected bridges, whose subnets the firewall must exempt from masquerading.
@@ -36,23 +46,23 @@ pub async fn connect(nl: &Netlink, weave: &str, other: &str) -> Result<Vec<Cidr>
         });
     }
 
-    // A second pair would create a loop.
+    // Reuse an existing pair, because a second one would create a forwarding loop.
     let existing = connected_pairs(nl, &ours).await?;
     if !existing
         .iter()
-        .any(|(_, far)| far.master == Some(other.index))
+        .any(|pair| pair.far.master == Some(other.index))
     {
         create_pair(nl, &ours, &other).await?;
     }
 
     let joined = connected_pairs(nl, &ours).await?;
-    for (near, far) in &joined {
+    for BridgePair { near, far } in &joined {
         nl.set_up(far).await?;
         nl.set_up(near).await?;
     }
 
     let mut addresses = Vec::new();
-    for bridge in joined.iter().filter_map(|(_, far)| far.master) {
+    for bridge in joined.iter().filter_map(|pair| pair.far.master) {
         addresses.extend(nl.addresses(bridge).await?);
     }
     Ok(addresses)
@@ -67,8 +77,8 @@ async fn create_pair(nl: &Netlink, ours: &Link, other: &Link) -> Result<(), NetE
     let our_end = format!("{OUR_END}{id}");
     let other_end = format!("{OTHER_END}{id}");
 
-    // Maximum MTU for the end on the weave bridge, as for containers; the other bridge keeps its
-    // MTU.
+    // The end on the weave bridge gets the maximum MTU, like the ports of containers. The far end
+    // gets the MTU of the other bridge, so that this bridge's MTU doesn't change.
     let far = LinkUnspec::new_with_name(&other_end).mtu(other.mtu).build();
     let message = LinkMessageBuilder::<LinkVeth>::new_with_info_kind(InfoKind::Veth)
         .name(our_end.clone())
@@ -83,19 +93,22 @@ async fn create_pair(nl: &Netlink, ours: &Link, other: &Link) -> Result<(), NetE
         source: Box::new(e),
     })?;
 
-    // The kernel applies the bridge of the message only to the first end.
+    // The request above can only add the first end to a bridge, so add the far end separately.
     bridge::add_port(nl, &nl.link(&other_end).await?, other).await
 }
 
-/// Returns the pairs to other bridges: the end on the weave bridge and the far end.
-async fn connected_pairs(nl: &Netlink, ours: &Link) -> Result<Vec<(Link, Link)>, NetError> {
+/// Returns the veth pairs that connect the weave bridge to other bridges.
+async fn connected_pairs(nl: &Netlink, ours: &Link) -> Result<Vec<BridgePair>, NetError> {
     let links = nl.links().await?;
     let pairs = links
         .iter()
         .filter(|link| link.name.starts_with(OUR_END) && link.master == Some(ours.index))
         .filter_map(|link| {
             let far = links.iter().find(|far| Some(far.index) == link.peer)?;
-            Some((link.clone(), far.clone()))
+            Some(BridgePair {
+                near: link.clone(),
+                far: far.clone(),
+            })
         });
 
     Ok(pairs.collect())
@@ -113,6 +126,7 @@ mod tests {
         let nl = new_host().await;
         let missing = connect(&nl, "weave", "docker0").await.unwrap_err();
         assert!(matches!(missing, NetError::NoBridge(_)));
+
         for line in [
             "link add weave type bridge",
             "link add docker0 type bridge",
@@ -122,18 +136,22 @@ mod tests {
         ] {
             ip(nl.ns(), line).await;
         }
+
         for _ in 0..2 {
             connect(&nl, "weave", "docker0").await.unwrap();
             connect(&nl, "weave", "a-longer-name").await.unwrap();
         }
+
         let ours = nl.link("weave").await.unwrap();
         let joined = connected_pairs(&nl, &ours).await.unwrap();
         assert_eq!(joined.len(), 2, "{joined:?}");
         assert!(nl.find_link("vethwebldocker0").await.unwrap().unwrap().up);
+
         for wrong in ["weave", "other"] {
             let error = connect(&nl, "weave", wrong).await.unwrap_err().to_string();
             assert!(error.contains("not another bridge"), "{error}");
         }
+
         bridge::delete_all(&nl, "weave").await.unwrap();
         let left: Vec<String> = nl
             .links()

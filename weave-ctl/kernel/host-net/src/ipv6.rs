@@ -23,7 +23,8 @@ const ALIAS_PREFIX: &str = "weave ipv6 ";
 /// refuses to add IPv6 addresses to an interface with a smaller MTU.
 pub const MIN_MTU: u32 = weave_common::IPV6_MIN_MTU;
 
-/// Returns whether a requested MTU, in bytes, allows IPv6. 0 stands for the MTU of the bridge.
+/// Returns whether a requested MTU, in bytes, is large enough for IPv6. A value of 0 means "use
+/// the MTU of the bridge", and is accepted.
 #[must_use]
 pub fn is_mtu_sufficient(mtu: u32) -> bool {
     mtu == 0 || mtu >= MIN_MTU
@@ -51,18 +52,18 @@ pub fn range_of(bridge: &Link) -> Option<Ipv6Range> {
     }
 }
 
-/// Returns the range of the weave bridge with this name; `None` if there is none, or no bridge.
+/// Returns the IPv6 range of the named bridge, or `None` if it has no range or doesn't exist.
 pub async fn range(nl: &Netlink, bridge: &str) -> Option<Ipv6Range> {
     range_of(&nl.find_link(bridge).await.ok()??)
 }
 
-/// Returns the given addresses, followed by the IPv6 addresses that they imply.
+/// Returns the given addresses, followed by the IPv6 addresses derived from them.
 #[must_use]
 pub fn complete(range: Option<Ipv6Range>, given: &[IpNetwork]) -> Vec<IpNetwork> {
     range.map_or_else(|| given.to_vec(), |range| range.complete(given))
 }
 
-/// Returns whether an IPv4 address of the range implies this address.
+/// Returns whether `address` is an IPv6 address that `range` derives from an IPv4 address.
 pub fn is_implied(range: Option<Ipv6Range>, address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if range.is_some_and(|range| range.implied_by(address).is_some()))
 }
@@ -71,7 +72,7 @@ pub fn is_implied(range: Option<Ipv6Range>, address: IpAddr) -> bool {
 /// have set is kept if there is no range.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// Fails if the kernel rejects the alias.
 pub async fn store_range(
     nl: &Netlink,
     bridge: &Link,
@@ -86,7 +87,7 @@ pub async fn store_range(
     nl.set_alias(&action, bridge.index, alias).await
 }
 
-/// Returns whether the kernel supports IPv6: it may lack the protocol, or have been started with
+/// Returns whether the kernel supports IPv6. It may have been built without IPv6, or booted with
 /// `ipv6.disable=1`.
 pub async fn is_supported(ns: &Netns) -> bool {
     ns.run(|| Path::new("/proc/sys/net/ipv6/conf").exists())
@@ -94,9 +95,9 @@ pub async fn is_supported(ns: &Netns) -> bool {
         .unwrap_or(false)
 }
 
-/// Returns the kernel settings of a container's interface before it is set up. The kernel must not
-/// give it a link-local address, through which containers of different subnets could reach each
-/// other. Router advertisements are ignored, as any container could send them.
+/// Returns the IPv6 sysctls to apply to a container's interface before it is brought up. They
+/// suppress the link-local address, through which containers of different subnets could reach each
+/// other. They also ignore router advertisements, since any container could send those.
 pub fn settings(ifname: &str) -> Vec<(String, &'static str)> {
     [
         ("addr_gen_mode", "1"),
@@ -110,6 +111,9 @@ pub fn settings(ifname: &str) -> Vec<(String, &'static str)> {
 
 /// Adds addresses to a container's interface, and first enables IPv6 on it if any of them is an
 /// IPv6 address.
+///
+/// # Errors
+/// Fails if IPv6 cannot be enabled, or the kernel rejects an address.
 pub async fn add(guest: &Netlink, link: &Link, addresses: &[IpNetwork]) -> Result<(), NetError> {
     if addresses.iter().any(IpNetwork::is_ipv6) {
         enable(guest, link).await?;
@@ -127,6 +131,9 @@ pub fn enable_setting(ifname: &str) -> (String, &'static str) {
 }
 
 /// Disables IPv6 on a device of the host.
+///
+/// # Errors
+/// Fails if the sysctl cannot be written.
 pub async fn disable(nl: &Netlink, ifname: &str) -> Result<(), NetError> {
     let setting = (format!("net/ipv6/conf/{ifname}/disable_ipv6"), "1");
     nl.ns().sysctl(vec![setting]).await
@@ -144,9 +151,14 @@ async fn enable(guest: &Netlink, link: &Link) -> Result<(), NetError> {
     Ok(())
 }
 
-/// Adds the IPv6 addresses that the given addresses of a container's interface imply, and that it
-/// lacks. Returns all of these. Addresses that the container has added itself, such as floating
-/// ones, are its own business.
+/// Adds any missing IPv6 addresses that are derived from the addresses assigned to a container's
+/// interface. Returns the assigned addresses, followed by the added ones.
+///
+/// `is_given` tells whether weave has assigned an address. Addresses that the container has added
+/// itself, such as floating ones, are ignored.
+///
+/// # Errors
+/// Fails if the addresses cannot be listed or added.
 pub async fn add_implied(
     guest: &Netlink,
     link: &Link,

@@ -1,23 +1,23 @@
-//! Marks on network devices: evidence of a protection that outlives weave's files and processes. A
-//! mark is an alternative name of the device (Linux 5.5), so it lasts exactly as long as the
-//! device.
+//! Marks on network devices, which record that a protection such as encryption or policy is in
+//! force. A mark is an alternative name of the device (Linux 5.5), so it lasts exactly as long as
+//! the device, even if weave's files and processes are gone.
 
 use weave_netlink::link::Link;
 use weave_netlink::{NetError, Netlink};
 
 use crate::weave_link::WeaveLink;
 
-/// Fact that a mark records.
+/// A fact that weave records on a network device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeviceMark {
-    /// On the bridge: the host was launched with a password.
+    /// Set on the bridge if the host was launched with a password.
     Encrypted,
-    /// On a port: its container has labels.
+    /// Set on a port whose container has labels.
     Labelled,
-    /// On the host end of another program's interface: it is a secondary port, which policy
-    /// filters too.
+    /// Set on a secondary port: the host end of a container interface that another program has
+    /// created, and that weave's network policy filters too.
     Secondary,
-    /// On a port of either kind: enforced rules of network policy apply to its container.
+    /// Set on a weave port or a secondary port if enforced policy rules apply to its container.
     Restricted,
 }
 
@@ -25,8 +25,8 @@ impl DeviceMark {
     /// Returns the alternative name for a device. It contains the index, because names must be
     /// unique.
     ///
-    /// systemd-networkd also matches alternative names. Those of ports begin with `veth`, so that
-    /// `Name=!veth*` still spares Docker's.
+    /// systemd-networkd also matches alternative names. The marks for ports therefore begin with
+    /// `veth`, so that a rule such as `Name=!veth*` still excludes Docker's interfaces.
     pub fn name(self, ifindex: u32) -> String {
         match self {
             Self::Encrypted => format!("weave-encrypted-{ifindex:x}"),
@@ -39,7 +39,7 @@ impl DeviceMark {
     /// Adds the mark to a device, or removes it.
     ///
     /// # Errors
-    /// If the kernel refuses.
+    /// Fails if the kernel rejects the change of the alternative names.
     pub async fn set(self, nl: &Netlink, link: &Link, is_set: bool) -> Result<(), NetError> {
         if link.has_mark(self) == is_set {
             return Ok(());

@@ -15,12 +15,12 @@ use crate::bridge::WEAVE_NET_DATAPATH;
 use crate::bridge::{MIN_PORT_MTU, is_port, set_max_mtu};
 use crate::ovs_devices;
 
-/// Bridge end of the veth pair through which Weave Net receives frames. While Weave Net does not
-/// run, frames to addresses that the bridge has learnt on this port are lost.
+/// Name of the bridge end of the veth pair through which Weave Net receives frames. While Weave Net
+/// is stopped, frames for addresses that the bridge has learnt on this port are lost.
 pub const CAPTURE: &str = "vethwe-bridge";
-/// Far end of that pair if Weave Net captures the frames itself.
+/// Name of the other end of the `CAPTURE` pair when Weave Net captures the frames with pcap.
 const PCAP_END: &str = "vethwe-pcap";
-/// Far end of that pair if it is a port of the datapath.
+/// Name of the other end of the `CAPTURE` pair when it is a port of Weave Net's datapath.
 const DATAPATH_PORT: &str = "vethwe-datapath";
 /// Maximum time to wait until the UDP port of a deleted datapath is free.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,12 +46,12 @@ pub async fn take_over_bridge(nl: &Netlink, bridge: &Link) -> Result<bool, NetEr
         has_removed_capture = true;
     }
 
-    // Weave Net gave container ports the MTU of the overlay.
+    // Weave Net limited container ports to the MTU of the overlay. Raise them to the maximum.
     let ports = nl.ports(bridge.index).await?.into_iter();
     for port in ports.filter(|port| is_port(&port.name) && port.mtu < MIN_PORT_MTU) {
         set_max_mtu(nl, &port).await?;
     }
-    // A bridge whose MTU nobody has changed follows that of its ports.
+    // Restore the bridge's MTU: unless it was set explicitly, it has just risen with the ports'.
     nl.set_mtu(&nl.link(&bridge.name).await?, bridge.mtu)
         .await?;
 
@@ -68,7 +68,7 @@ pub async fn take_over_bridge(nl: &Netlink, bridge: &Link) -> Result<bool, NetEr
 /// removed.
 ///
 /// # Errors
-/// If the kernel refuses to list or delete it.
+/// Fails if the kernel refuses to list or delete the datapath.
 pub async fn remove_datapath(nl: &Netlink) -> Result<bool, NetError> {
     let Some(datapath) = nl.find_link(WEAVE_NET_DATAPATH).await? else {
         return Ok(false);
@@ -83,8 +83,8 @@ pub async fn remove_datapath(nl: &Netlink) -> Result<bool, NetError> {
 
     ovs_devices::change(nl, WEAVE_NET_DATAPATH, OvsClient::delete).await?;
 
-    // The kernel deletes the VXLAN device of the datapath with a delay. Until then its UDP port is
-    // in use.
+    // The kernel deletes the datapath's VXLAN device asynchronously. Wait until it is gone,
+    // because its UDP port stays in use until then.
     let until = tokio::time::Instant::now() + CLOSE_TIMEOUT;
     for port in ports.iter().filter(|port| port.vxlan.is_some()) {
         while nl.link_by_index(port.index).await?.is_some() && tokio::time::Instant::now() < until {
@@ -95,8 +95,8 @@ pub async fn remove_datapath(nl: &Netlink) -> Result<bool, NetError> {
     Ok(true)
 }
 
-/// Removes the list of addresses from a port whose addresses Weave Net 2 has changed. It then
-/// counts as one of Weave Net.
+/// Clears the addresses recorded on a port, for use after Weave Net 2 has changed the container's
+/// addresses. weave then treats the port as one that Weave Net created.
 ///
 /// # Errors
 /// If the device is gone, or the kernel refuses the change.
@@ -109,7 +109,8 @@ pub async fn disown(nl: &Netlink, port: &Link) -> Result<(), NetError> {
     .await
 }
 
-/// Returns the addresses that Weave Net 2 has left on the bridge; none without a bridge.
+/// Returns the addresses that Weave Net 2 has left on the bridge, or an empty list if the bridge
+/// doesn't exist.
 ///
 /// # Errors
 /// If the name is invalid, or the bridge or its addresses cannot be read.
@@ -134,8 +135,8 @@ pub enum WeaveNetMode {
 
 /// Prepares the host for the launch of Weave Net 2. Removes the VXLAN devices of weave, which use
 /// the UDP port of Weave Net, and creates the datapath from which Weave Net derives the type of the
-/// existing bridge. With `no_fastdp`, or without Open vSwitch, creates the veth pair at which Weave
-/// Net captures frames instead.
+/// existing bridge. With `no_fastdp`, or without Open vSwitch, it instead creates the veth pair on
+/// which Weave Net captures frames.
 ///
 /// # Errors
 /// If the bridge is missing, or the kernel refuses to delete, create or configure a device.
@@ -171,8 +172,9 @@ pub async fn to_weave_net(
     Ok(WeaveNetMode::SleeveOnly)
 }
 
-/// Creates [`CAPTURE`] if [`to_weave_net`] has left that to Weave Net, so that it can get a filter
-/// before it carries traffic. Weave Net uses an existing pair.
+/// Creates the [`CAPTURE`] pair if [`to_weave_net`] has not done so. Weave Net would create it
+/// itself, but doing it first lets the caller attach a filter before any traffic flows. Weave Net
+/// reuses an existing pair.
 ///
 /// # Errors
 /// If the bridge is missing, or the kernel refuses to create the pair.
@@ -225,6 +227,7 @@ mod tests {
         ] {
             ip(nl.ns(), command).await;
         }
+
         assert!(!remove_datapath(&nl).await.unwrap());
         assert!(!take_over_bridge(&nl, &bridge).await.unwrap());
         assert!(exists(&nl, "datapath").await && exists(&nl, "vethwe-bridge").await);
@@ -237,7 +240,8 @@ mod tests {
         ensure_vxlan(&nl, "vxlan-6784", 6784, &bridge, bridge::VxlanRole::Main)
             .await
             .unwrap();
-        // Twice, as the first attempt may have been interrupted.
+
+        // Migrate twice: a repeated call must succeed, as the first may have been interrupted.
         for _ in 0..2 {
             assert_eq!(
                 to_weave_net(&nl, "weave", true).await.unwrap(),
@@ -245,7 +249,8 @@ mod tests {
             );
             assert!(!exists(&nl, "vxlan-6784").await && exists(&nl, "vethwe-pcap").await);
         }
-        // Weave Net does this at its launch.
+
+        // Add the capture port to the bridge, as Weave Net does when it starts.
         ip(nl.ns(), "link set vethwe-bridge master weave up").await;
         assert!(!remove_datapath(&nl).await.unwrap());
         assert!(take_over_bridge(&nl, &bridge).await.unwrap());

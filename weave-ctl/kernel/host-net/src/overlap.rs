@@ -1,4 +1,8 @@
 //! Detects overlaps between weave networks and the routes of the host (control.md 7.5).
+//!
+//! A subnet on the weave bridge can hide destinations that the host reaches by other routes. The
+//! functions here check an allocation range or an address before it is used, and find peers that
+//! would become unreachable.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,12 +14,12 @@ use weave_types::address::IpNetwork;
 
 use crate::weave_link::WeaveLink;
 
-/// Shortest prefix of a route that leads to a particular network. VPNs split their default route
-/// into shorter ones.
+/// Shortest prefix of a route that leads to a particular network. Routes with shorter prefixes are
+/// treated as default routes, because VPNs split the default route into such pieces.
 const MIN_SPECIFIC_PREFIX: u8 = 8;
 
-/// Returns the routes in the main table that have the family of `like`, without those through the
-/// devices in `ignore` or the gateways of named networks.
+/// Returns the routes in the main table that have the same address family as `like`. Routes
+/// through the devices in `ignore` or through the gateways of named networks are left out.
 async fn foreign_routes(
     nl: &Netlink,
     like: IpNetwork,
@@ -36,8 +40,8 @@ async fn foreign_routes(
 }
 
 fn is_ignored(route: &RouteMessage, interfaces: &[u32]) -> bool {
-    // Many hosts have an `unreachable` route for all unique local addresses (RFC 4193 section 4.3),
-    // which cannot conflict.
+    // Ignore IPv6 routes that lead nowhere. Many hosts have an `unreachable` route for all unique
+    // local addresses (RFC 4193 section 4.3), and that is not a conflict.
     let leads_nowhere = route.header.address_family == AddressFamily::Inet6
         && route.header.kind != RouteType::Unicast;
 
@@ -86,7 +90,7 @@ fn router(route: &RouteMessage) -> Option<IpNetwork> {
 /// has a route to, or a router. Routes through the devices in `ignore` are allowed.
 ///
 /// A wider route, such as a VPN's for 10.0.0.0/8, doesn't show that anything uses the range, and so
-/// is no conflict.
+/// is not a conflict.
 ///
 /// # Errors
 /// [`NetError::NetworkOverlap`] with the first such destination. Also fails if the routes cannot be
@@ -171,8 +175,8 @@ pub async fn cut_off_peer(
     Ok(None)
 }
 
-/// Returns whether traffic to `ip` would take another way if the bridge had the address `given`.
-/// `narrower` holds the routes of the host that take precedence over the bridge's.
+/// Returns whether traffic to `ip` would take a different route if the bridge had the address
+/// `given`. `narrower` contains the host's routes that would take precedence over the bridge's.
 fn is_diverted(ip: IpAddr, given: IpNetwork, narrower: &[IpNetwork]) -> bool {
     ip == given.ip() || (given.contains(ip) && !narrower.iter().any(|route| route.contains(ip)))
 }
@@ -207,6 +211,7 @@ mod tests {
         ] {
             ip(nl.ns(), command).await;
         }
+
         let network = |text: &'static str| {
             let nl = nl.clone();
             async move {
@@ -214,6 +219,7 @@ mod tests {
                 checked.map_err(|e| e.to_string())
             }
         };
+
         assert_eq!(network("10.32.0.0/12").await, Ok(()), "the bridge's own");
         assert_eq!(network("10.51.0.0/16").await, Ok(()), "the default route");
         let text = |n: &str, r: &str| {
@@ -232,6 +238,7 @@ mod tests {
         );
         assert_eq!(network("fd77::/64").await, Ok(()));
         assert_eq!(network("fd07::/48").await, text("fd07::/48", "fd07::/64"));
+
         let address = |text: &'static str| {
             let nl = nl.clone();
             async move {
@@ -239,6 +246,7 @@ mod tests {
                 checked.map_err(|e| e.to_string())
             }
         };
+
         assert_eq!(
             address("10.50.3.4/24").await,
             Err("Address 10.50.3.4 overlaps with existing route 10.50.0.0/16 on host".to_owned())

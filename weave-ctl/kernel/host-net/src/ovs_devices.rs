@@ -13,18 +13,22 @@ use crate::bridge_check::{self, MISSING, first_fault};
 
 /// Name of the datapath and of its network device.
 pub const DATAPATH: &str = "weave-ovs";
-/// Type of a datapath's device.
+/// The link kind that the kernel reports for a datapath's device.
 const KIND: &str = "openvswitch";
 /// Alias by which the datapath's VXLAN devices are recognised, even after another program has
 /// deleted the datapath.
 const ALIAS: &str = "port of weave-ovs";
-/// Options of the datapath's device in the bridge.
+/// Bridge port options of the datapath's device.
 const FLAGS: PortFlags = PortFlags {
     isolated: true,
     flood: true,
 };
 
-/// Creates or deletes the datapath `name`. Returns false if the kernel has no Open vSwitch.
+/// Runs `work` on the datapath `name`, for example to create or delete it. Returns false if the
+/// kernel has no Open vSwitch.
+///
+/// # Errors
+/// Fails if the namespace cannot be entered, Open vSwitch cannot be reached, or `work` fails.
 pub async fn change(
     nl: &Netlink,
     name: &'static str,
@@ -39,7 +43,7 @@ pub async fn change(
         .map_err(|e| NetError::kernel(format!("change the Open vSwitch datapath {name}"), e))
 }
 
-/// Returns whether a device is that of weave's datapath.
+/// Returns whether `link` is the network device of weave's datapath.
 #[must_use]
 pub(crate) fn is_datapath(link: &Link) -> bool {
     link.name == DATAPATH && link.kind.as_deref() == Some(KIND)
@@ -88,8 +92,8 @@ pub async fn ensure_vxlan(
     Ok(link)
 }
 
-/// Makes a device ready for [`OvsClient::set_port`], and takes it out of a bridge into which
-/// another program has put it.
+/// Prepares a device for [`OvsClient::set_port`]. If another program has added the device to a
+/// bridge, it is removed from that bridge first.
 ///
 /// # Errors
 /// If the device is gone, or the kernel refuses the change.
@@ -102,8 +106,8 @@ pub async fn prepare_port(nl: &Netlink, link: &Link) -> Result<(), NetError> {
     bridge::bring_up(nl, link).await.map(drop)
 }
 
-/// Returns the first fault of a port of the datapath, or of the datapath itself. `links` are all
-/// devices.
+/// Returns the first fault of a port of the datapath, or of the datapath itself. `links` must list
+/// all devices of the host.
 #[must_use]
 pub fn port_fault(found: Option<&Link>, bridge: &Link, links: &[Link]) -> Option<&'static str> {
     let Some(found) = found else {

@@ -1,5 +1,6 @@
-//! Pair of interfaces between a container and the bridge: veth, or netkit, which lets a BPF program
-//! send frames to other hosts without a queue in between (docs/reference/kernels.md).
+//! Creates the pair of interfaces that connects a container to the bridge. This is either a veth
+//! pair or a netkit pair, which lets a BPF program send frames to other hosts without a queue in
+//! between (docs/reference/kernels.md).
 //!
 //! The daemon's choice is stored as an alternative name of the bridge, so that commands, CNI and
 //! Docker's plugin create the same kind.
@@ -16,8 +17,8 @@ use crate::bridge::{MAX_MTU, is_port};
 /// Maximum size of a GSO packet from a container, in bytes: the maximum of IPv4 less 64 bytes for
 /// the outer headers, rounded down to a multiple of 64.
 pub const GUEST_GSO_MAX: u32 = 65_408;
-/// Alternative name of a bridge whose new ports are netkit pairs. The interface index follows, as
-/// names must be unique.
+/// Prefix of the alternative name that marks a bridge whose new ports are netkit pairs. The
+/// interface index is appended, because names must be unique.
 const ALT_NAME_PREFIX: &str = "weave-with-netkit-ports-";
 
 /// Returns whether new containers on this bridge get netkit pairs.
@@ -28,26 +29,26 @@ fn uses_netkit(bridge: &Link) -> bool {
         .any(|name| name.starts_with(ALT_NAME_PREFIX))
 }
 
-/// Returns whether the kernel has netkit devices that can be bridge ports. Those of Linux 6.7 to
-/// 6.9 refuse MAC addresses (commit d6fe532b7499), and misclassify the packet type (commit
-/// 3998d184267d, of the same series).
+/// Returns whether the kernel has netkit devices that can be bridge ports. In Linux 6.7 to 6.9 they
+/// can't: they reject MAC addresses (fixed by commit d6fe532b7499), and misclassify the packet
+/// type (fixed by commit 3998d184267d).
 pub async fn has_netkit(nl: &Netlink) -> bool {
-    // Nothing is created: the kernel finds the invalid mode after it has accepted the kind and the
-    // address.
+    // Probe with an invalid mode, so that no device is created. The kernel only complains about
+    // the mode after it has accepted the device kind and the MAC address.
     let probe = LinkNetkit::new("weaveprobe0", "weaveprobe1", NetkitMode::Other(u32::MAX))
         .address(vec![2, 0, 0, 0, 0, 1])
         .build();
     let answer = nl.create_link("probe for netkit", probe).await;
 
-    // The error is ERANGE since Linux 6.13 (commit 0ebe224ffce8), which finds the invalid mode
-    // earlier.
+    // An error about the mode means that netkit is usable. It is EINVAL, or ERANGE since Linux
+    // 6.13 (commit 0ebe224ffce8), which validates the mode earlier.
     answer.is_err_and(|error| matches!(error.errno(), Some(libc::EINVAL | libc::ERANGE)))
 }
 
 /// Chooses netkit or veth for new containers. Existing ones keep their interfaces.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// Fails if the kernel rejects the change of the bridge's alternative names.
 pub async fn choose(nl: &Netlink, bridge: &Link, netkit: bool) -> Result<(), NetError> {
     if uses_netkit(bridge) == netkit {
         return Ok(());
@@ -79,14 +80,20 @@ pub async fn netkit_namespaces(nl: &Netlink) -> Result<Vec<i32>, NetError> {
         .collect())
 }
 
-/// Creates a pair whose container end is `guest`. The host end is a bridge port from the start and
-/// has the maximum MTU: packets too big for the overlay must reach the BPF program, which replies
-/// with ICMP, instead of being dropped within the pair. The names are those of the host end and,
-/// for error messages, of the container end. `group` is the link group of the host end.
+/// Creates a pair whose container end is described by `guest`.
+///
+/// The host end is a bridge port from the start, and belongs to the interface group `group`. It
+/// has the maximum MTU, so that packets too big for the overlay reach the BPF program, which
+/// replies with ICMP, instead of being dropped within the pair. `host_end` is its name, whereas
+/// `guest_end` is only used in error messages.
+///
+/// # Errors
+/// Fails if `host_end` is not a valid name, or the kernel refuses to create the pair.
 pub async fn create(
     nl: &Netlink,
     bridge: &Link,
-    (host_end, guest_end): (&str, &str),
+    host_end: &str,
+    guest_end: &str,
     mut guest: LinkMessageBuilder<LinkUnspec>,
     mac: Option<Mac>,
     group: u32,
@@ -99,7 +106,8 @@ pub async fn create(
     let guest = with_one_queue(guest);
 
     let (kind, data) = if uses_netkit(bridge) {
-        // The host end is the primary device: only through it can programs be attached or detached.
+        // Make the host end the primary device. Only the primary can attach or detach BPF programs,
+        // so the container cannot.
         let data = vec![InfoNetkit::Mode(NetkitMode::L2), InfoNetkit::Peer(guest)];
         (InfoKind::Netkit, InfoData::Netkit(data))
     } else {
@@ -130,6 +138,9 @@ fn with_one_queue(end: LinkMessageBuilder<LinkUnspec>) -> LinkMessage {
 }
 
 /// Limits the size of the packets that the container end of a new pair sends.
+///
+/// # Errors
+/// Fails if the device is gone, or the kernel rejects the limit.
 pub async fn limit_packet_size(nl: &Netlink, guest: &Link) -> Result<(), NetError> {
     let action = format!("limit the packet size of {}", guest.name);
     nl.set(

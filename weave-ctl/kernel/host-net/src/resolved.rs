@@ -1,8 +1,8 @@
-//! Gives the host the names of containers, through a routing domain of systemd-resolved
-//! (systemd-resolved.service(8)).
+//! Lets programs on the host resolve the names of containers, by adding a routing domain to
+//! systemd-resolved (systemd-resolved.service(8)).
 //!
-//! The settings belong to one interface. So no other query comes to WeaveDNS, and they end with the
-//! interface.
+//! The settings are attached to one interface, so WeaveDNS receives no unrelated queries, and the
+//! settings disappear together with the interface.
 
 use std::fs;
 use std::io;
@@ -37,7 +37,7 @@ fn has_setting(file: &str, key: &str, value: &str) -> bool {
     })
 }
 
-/// Sends the queries for a domain, and no others, to a server on an interface.
+/// Tells systemd-resolved to send queries for `domain`, and no others, to `server` on `interface`.
 ///
 /// # Errors
 /// If `resolvectl` is missing, or systemd-resolved refuses.

@@ -1,6 +1,8 @@
-//! What the host's owner has set up to protect or steer traffic between hosts, and what packets
-//! would evade if they skipped the host's stack: IPsec policies, and routing rules whose outcome
-//! depends on a mark, the type of service or the source port.
+//! Detects host settings that packets would evade if the fast path bypassed the host's IP stack.
+//!
+//! An administrator may protect or steer traffic between hosts with IPsec policies, or with routing
+//! rules that match on a firewall mark, the type of service or the source port. `Steering` reads
+//! both, and reports whether they affect the packets for a peer.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -12,7 +14,7 @@ use weave_netlink::{NetError, Netlink};
 
 use crate::xfrm::{self, ForeignPolicy, Xfrm};
 
-/// Property of a packet that the stack decides, and that a routing rule tests.
+/// A packet property that a routing rule matches on, and that only the host's IP stack determines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum RuleSelector {
     Mark(u32),
@@ -21,8 +23,8 @@ enum RuleSelector {
 }
 
 impl RuleSelector {
-    /// Returns a value of the property that a rule's attribute tests, with which to probe the
-    /// routing.
+    /// Returns a sample value for the property that this rule attribute matches on. A route lookup
+    /// with that value reveals whether the rule changes the route.
     fn from_attribute(attribute: RuleAttribute) -> Option<Self> {
         match attribute {
             RuleAttribute::FwMark(mark) => Some(Self::Mark(mark)),
@@ -38,8 +40,14 @@ impl RuleSelector {
     }
 }
 
-/// Policies and rules at one moment, or the reason why they are unknown.
-pub struct Steering(Result<(Vec<ForeignPolicy>, BTreeSet<RuleSelector>), NetError>);
+/// The IPsec policies and routing rules that were read from the kernel.
+struct Settings {
+    policies: Vec<ForeignPolicy>,
+    selectors: BTreeSet<RuleSelector>,
+}
+
+/// A snapshot of the host's IPsec policies and routing rules, or the error from reading them.
+pub struct Steering(Result<Settings, NetError>);
 
 impl Steering {
     /// Reads the policies and rules of a host.
@@ -47,9 +55,7 @@ impl Steering {
         Self(Self::try_read(nl).await)
     }
 
-    async fn try_read(
-        nl: &Netlink,
-    ) -> Result<(Vec<ForeignPolicy>, BTreeSet<RuleSelector>), NetError> {
+    async fn try_read(nl: &Netlink) -> Result<Settings, NetError> {
         let policies = match Xfrm::open(nl.ns()).await {
             Err(error) if xfrm::is_unsupported(&error) => Vec::new(),
             xfrm => xfrm?.foreign_policies()?,
@@ -82,20 +88,26 @@ impl Steering {
         });
         selectors.extend((bits != 0).then_some(RuleSelector::Mark(bits)));
 
-        Ok((policies, selectors))
+        Ok(Settings {
+            policies,
+            selectors,
+        })
     }
 
-    /// Returns the reason why VXLAN packets of this flow, whose route is `path`, must take the
-    /// stack. Which marks a firewall sets cannot be known, so each one counts that would lead
-    /// elsewhere.
+    /// Returns the reason why the VXLAN packets of `flow` must pass through the host's IP stack, or
+    /// `None` if they may bypass it. `path` is their normal route. We can't know which marks the
+    /// firewall sets, so any mark that would change the route counts as a reason.
     pub async fn objection(
         &self,
         nl: &Netlink,
         flow: UnderlayFlow,
         path: &UnderlayPath,
     ) -> Option<String> {
-        let (policies, selectors) = match &self.0 {
-            Ok(both) => both,
+        let Settings {
+            policies,
+            selectors,
+        } = match &self.0 {
+            Ok(settings) => settings,
             Err(error) => return Some(error.to_string()),
         };
 

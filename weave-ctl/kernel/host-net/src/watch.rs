@@ -1,4 +1,8 @@
 //! Stream of kernel notifications about changes of links, addresses, routes and neighbours.
+//!
+//! `KernelWatcher` subscribes to the netlink multicast groups of one network namespace, and turns
+//! their messages into `KernelChange` values. It filters out routine noise, such as the link-local
+//! addresses of new interfaces, and reports when notifications were lost.
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,8 +25,8 @@ use weave_netlink::{Mac, NetError, Netns, underlay};
 
 use crate::xfrm;
 
-/// `RTM_NEWNEXTHOP` and `RTM_DELNEXTHOP`. With `nexthop_compat_mode=0`, no other message tells that
-/// such routes have changed.
+/// The message types `RTM_NEWNEXTHOP` and `RTM_DELNEXTHOP`. With `nexthop_compat_mode=0`, they are
+/// the only sign that a route which uses a next-hop object has changed.
 const NEXT_HOP_MESSAGES: [u16; 2] = [104, 105];
 const GROUPS: [MulticastGroup; 9] = [
     MulticastGroup::Nexthop,
@@ -35,12 +39,12 @@ const GROUPS: [MulticastGroup; 9] = [
     MulticastGroup::Ipv6Ifaddr,
     MulticastGroup::Ipv6Route,
 ];
-/// `XFRMNLGRP_POLICY`: changes of IPsec policies.
+/// The netlink group `XFRMNLGRP_POLICY`, which reports changes of IPsec policies.
 const POLICY_GROUP: u32 = 4;
 /// Requested size of the receive buffer, in bytes. The kernel may grant less.
 const RECEIVE_BUFFER: usize = 1 << 20;
 
-/// Delay after an error other than an overflow.
+/// Time to wait before reading again after an error other than a buffer overflow.
 const ERROR_DELAY: Duration = Duration::from_secs(5);
 
 /// Maximum size of a kernel notification, in bytes.
@@ -84,20 +88,16 @@ pub struct KernelWatcher {
 }
 
 impl KernelWatcher {
-    /// Subscribes to changes. All changes after the return are reported.
+    /// Subscribes to changes. Every change that happens after this function returns is reported.
     ///
     /// # Errors
     /// If the namespace cannot be entered, or the netlink socket cannot be opened.
     pub async fn open(ns: &Netns) -> Result<Self, NetError> {
-        let failed = |e| NetError::kernel("watch network changes", e);
-        let socket = ns.run(subscribe).await?.map_err(failed)?;
+        let socket = ns.run(subscribe).await?.map_err(watch_error)?;
         let policies = ns
             .run(|| raw_netlink::subscribe(NETLINK_XFRM, &[POLICY_GROUP]).ok())
             .await?;
 
-        // SAFETY: the socket owns its descriptor and is neither replaced nor closed before it is
-        // dropped together with the registration.
-        let register = |socket| unsafe { AsyncFd::register(socket) }.map_err(|e| failed(e.into()));
         Ok(Self {
             socket: register(socket)?,
             policies: policies.map(register).transpose()?,
@@ -122,12 +122,11 @@ impl KernelWatcher {
                 self.delay_until = None;
             }
 
-            let failed = |e| NetError::kernel("read network changes", e);
             let (guard, is_policy) = tokio::select! {
                 guard = self.socket.readable() => (guard, false),
                 Some(guard) = OptionFuture::from(self.policies.as_ref().map(AsyncFd::readable)) => (guard, true),
             };
-            let mut guard = guard.map_err(failed)?;
+            let mut guard = guard.map_err(|e| NetError::kernel("read network changes", e))?;
 
             self.buffer.clear();
             match guard.try_io(|socket| socket.get_ref().recv_from(&mut self.buffer, 0)) {
@@ -153,6 +152,18 @@ impl KernelWatcher {
     }
 }
 
+fn watch_error(error: io::Error) -> NetError {
+    NetError::kernel("watch network changes", error)
+}
+
+/// Registers a socket with the runtime, so that it can be polled.
+fn register(socket: Socket) -> Result<AsyncFd<Socket>, NetError> {
+    // SAFETY: the socket owns its descriptor and is neither replaced nor closed before it is
+    // dropped together with the registration.
+    let registered = unsafe { AsyncFd::register(socket) };
+    registered.map_err(|e| watch_error(e.into()))
+}
+
 fn subscribe() -> io::Result<Socket> {
     let socket = raw_netlink::subscribe(NETLINK_ROUTE, &GROUPS.map(|group| group as u32))?;
     socket.set_rx_buf_sz(RECEIVE_BUFFER)?;
@@ -166,9 +177,9 @@ fn read(datagram: &[u8], into: &mut VecDeque<KernelChange>) {
             continue;
         }
 
-        // Messages of the bridge family describe ports and their MAC addresses. Each new container
-        // causes several, which are not worth decoding. The family follows the header in all
-        // messages.
+        // Skip messages of the bridge family without decoding them. They describe ports and their
+        // MAC addresses, and each new container causes several. In every message type, the family
+        // is the first byte after the header.
         if raw.body.first().copied().map(AddressFamily::from) != Some(AddressFamily::Bridge)
             && let Ok(message) = NetlinkMessage::<Message>::deserialize(raw.whole)
             && let NetlinkPayload::InnerMessage(message) = message.payload
@@ -265,6 +276,7 @@ mod tests {
         ip(nl.ns(), "link add eth0 type veth peer name x").await;
         let br = nl.link("br0").await.unwrap();
         let eth = nl.link("eth0").await.unwrap();
+
         ip(nl.ns(), "link set eth0 up master br0").await;
         let port = |c: &KernelChange| matches!(c, KernelChange::Link(link) if link.up && link.name == "eth0" && link.master == Some(br.index));
         expect(&mut watcher, port, "a port").await;
@@ -311,9 +323,11 @@ mod tests {
         let mut watcher = KernelWatcher::open(nl.ns()).await.unwrap();
         let lo = nl.link("lo").await.unwrap();
         watcher.socket.get_ref().set_rx_buf_sz(1024_usize).unwrap();
+
         for mtu in 1000..1100 {
             nl.set_mtu(&lo, mtu).await.unwrap();
         }
+
         expect(&mut watcher, |c| *c == KernelChange::Lost, "lost").await;
     }
 

@@ -13,8 +13,8 @@ use crate::identity::PortIdentity;
 use crate::marks::DeviceMark;
 use crate::named_bridge;
 
-/// Link group of ports whose attachment is still in progress. A group serves for this because the
-/// kernel accepts one when it creates a device, but neither an alias nor an alternative name.
+/// Interface group of ports whose attachment is still in progress. A group is used because it can
+/// be set in the request that creates a device, unlike an alias or an alternative name.
 pub const UNFINISHED_GROUP: u32 = 0x7765;
 
 /// Reads what weave has recorded on a device.
@@ -57,10 +57,13 @@ impl WeaveLink for Link {
     }
 }
 
-/// Returns the names of the devices at which the host routes the packets of secondary ports: their
-/// bridges, or the ports themselves. A bridge with a network card is left out, because its
-/// containers count as machines on that network. `links` are all devices of the host, and `docker`
-/// is the name of Docker's bridge.
+/// Returns the names of the devices on which the host routes packets from secondary ports, the
+/// container interfaces that other programs have created. That is the port's bridge, or the port
+/// itself if it has no bridge.
+///
+/// A bridge that contains a network card is left out, because its containers count as machines on
+/// that physical network. `links` must list all devices of the host, and `docker` is the name of
+/// Docker's bridge.
 #[must_use]
 pub fn secondary_devices(links: &[Link], docker: &str) -> BTreeSet<String> {
     let bridges: Vec<_> = container_bridges(links, docker).collect();

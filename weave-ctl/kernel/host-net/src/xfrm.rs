@@ -1,6 +1,6 @@
-//! IPsec in the kernel (XFRM): the ESP states and policies that protect VXLAN (wire.md 8.9). All of
-//! them have weave's request ID, by which they are found again. Those of other programs are never
-//! changed.
+//! IPsec in the kernel (XFRM): the ESP states and policies that protect VXLAN (wire.md 8.9). weave
+//! tags its own with a fixed request ID so that it can find them again, and never changes the
+//! states and policies of other programs.
 //!
 //! `Xfrm` is the netlink connection through which states and policies are added, listed and
 //! deleted. It also reads the policies of other programs, so that the caller can tell whether they
@@ -31,7 +31,7 @@ pub use entries::{Direction, EspPolicy, EspState, PolicyScope};
 
 /// Request ID of weave's states and policies: "weav" in ASCII.
 const REQUEST_ID: u32 = 0x7765_6176;
-/// AES-GCM for ESP (RFC 4106), by the kernel's name.
+/// The kernel's name for AES-GCM in ESP (RFC 4106).
 const ALGORITHM: &[u8] = b"rfc4106(gcm(aes))";
 /// Size of the anti-replay window, in packets. The sender does not need to know it.
 const REPLAY_WINDOW: u32 = 1024;
@@ -47,24 +47,26 @@ impl ForeignPolicy {
     /// ignored.
     pub(crate) fn covers(&self, local: IpAddr, remote: SocketAddr) -> bool {
         let selector = &self.0.selector;
-        let contains = |address, prefix, wanted| {
-            IpNetwork::new(ip(selector.family, address), prefix)
-                .is_ok_and(|network| network.contains(wanted))
-        };
+        let family = selector.family;
         let (from, to) = match self.0.direction {
             XFRM_POLICY_IN => (remote.ip(), local),
             _ => (local, remote.ip()),
         };
 
-        contains(selector.saddr, selector.prefixlen_s, from)
-            && contains(selector.daddr, selector.prefixlen_d, to)
+        prefix_contains(family, selector.saddr, selector.prefixlen_s, from)
+            && prefix_contains(family, selector.daddr, selector.prefixlen_d, to)
             && matches!(selector.proto, 0 | UDP)
             && (selector.dport ^ remote.port()) & selector.dport_mask == 0
     }
 }
 
-/// Returns the first template of a policy in a message of the kernel: `Some(None)` if it has none,
-/// `None` if the message cannot be parsed or has another subject.
+/// Returns whether `wanted` is within the network that a selector gives as `address` and `prefix`.
+fn prefix_contains(family: u16, address: Address, prefix: u8, wanted: IpAddr) -> bool {
+    IpNetwork::new(ip(family, address), prefix).is_ok_and(|network| network.contains(wanted))
+}
+
+/// Returns the first template of the policy in a netlink message, or `Some(None)` if the policy has
+/// no template. Returns `None` if the message cannot be parsed or doesn't describe a policy.
 fn template_in(message: &[u8]) -> Option<Option<UserTemplate>> {
     match NetlinkMessage::deserialize(message).ok()?.payload {
         NetlinkPayload::InnerMessage(
@@ -75,7 +77,7 @@ fn template_in(message: &[u8]) -> Option<Option<UserTemplate>> {
 }
 
 /// Returns whether a policy belongs to another program, and encrypts or blocks this host's own
-/// packets. `message` is the kernel's whole message about it.
+/// packets. `message` is the complete netlink message that describes the policy.
 fn is_foreign_restriction(info: &UserPolicyInfo, message: &[u8]) -> bool {
     matches!(info.direction, XFRM_POLICY_IN | XFRM_POLICY_OUT)
         && match template_in(message) {
@@ -105,10 +107,11 @@ impl Xfrm {
             .await
     }
 
-    /// Tries whether the kernel has ESP with AES-GCM, with a state that no policy selects.
+    /// Checks that the kernel supports ESP with AES-GCM, by adding and deleting a dummy state that
+    /// no policy selects.
     ///
     /// # Errors
-    /// If it has not; see [`is_unsupported`].
+    /// Fails if the kernel rejects the state. [`is_unsupported`] tells whether support is missing.
     pub fn check_support(&self) -> Result<(), NetError> {
         let state = EspState {
             direction: Direction::Out,
@@ -116,7 +119,7 @@ impl Xfrm {
             remote: (Ipv4Addr::LOCALHOST, 1).into(),
             slot: 0,
             short_id: None,
-            // With NAT-T, no offloads are requested.
+            // Use NAT-T ports, so that `add_state` doesn't request offloads for this dummy state.
             ports: Some([1; 2]),
             spi: REQUEST_ID,
         };
@@ -125,8 +128,8 @@ impl Xfrm {
         self.delete_state(state)
     }
 
-    /// Adds a state. `key`: 32 bytes for AES-256, then 4 bytes of salt. Decrypted packets that
-    /// enter the host's stack get [`DECRYPTED_MARK`].
+    /// Adds an ESP state. `key` consists of 32 bytes for AES-256, followed by 4 bytes of salt.
+    /// Decrypted packets that enter the host's stack are marked with [`DECRYPTED_MARK`].
     ///
     /// # Errors
     /// `EEXIST` if the SPI is in use; see also [`is_unsupported`].
@@ -169,10 +172,10 @@ impl Xfrm {
             ]);
         }
 
-        // A state that names a device makes the kernel load `esp4_offload` or `esp6_offload`,
-        // unless that is forbidden. The loopback device offloads nothing itself, so the state is an
-        // ordinary one. With the module, all new states use GSO and GRO, also those of other
-        // programs: if there are any, the choice is left to the administrator.
+        // Once per address family, request offloading to the loopback device. That device offloads
+        // nothing, but the request makes the kernel load `esp4_offload` or `esp6_offload` if it
+        // may. The module enables GSO and GRO for all new states, including those of other
+        // programs, so leave the choice to the administrator if another program uses IPsec.
         static HAS_ASKED: [AtomicBool; 2] = [const { AtomicBool::new(false) }; 2];
         if state.ports.is_none()
             && !HAS_ASKED[usize::from(state.local.is_ipv6())].swap(true, Ordering::Relaxed)
@@ -278,9 +281,9 @@ impl Xfrm {
     /// # Errors
     /// If the kernel does not list the IPsec states.
     pub fn states(&self) -> Result<Vec<(EspState, u64)>, NetError> {
-        // While an IKE daemon listens, the kernel replaces a missing state by a placeholder with
-        // the same request ID and SPI (`XFRM_STATE_ACQ`). It has neither key nor flags, and expires
-        // by itself.
+        // Require the ESN flag to skip placeholders (`XFRM_STATE_ACQ`). While an IKE daemon is
+        // listening, the kernel creates one for a missing state, with the same request ID and SPI.
+        // A placeholder has neither key nor flags, and expires by itself.
         let ours = self.all_states()?.filter(|message| {
             let info = &message.user_sa_info;
             info.reqid == REQUEST_ID && info.flags & XFRM_STATE_ESN != 0
@@ -318,14 +321,14 @@ impl Xfrm {
             .collect())
     }
 
-    /// Returns the policies of other programs for this host's own packets, except those that only
-    /// exempt some.
+    /// Returns the policies of other programs that encrypt or block this host's own packets.
+    /// Policies that merely exempt packets from IPsec are left out.
     pub(crate) fn foreign_policies(&self) -> Result<Vec<ForeignPolicy>, NetError> {
         let request = raw_netlink::request(XFRM_MSG_GETPOLICY, NLM_F_DUMP, 0, &[]);
         let mut found = Vec::new();
 
         raw_netlink::exchange(&self.0, &request, |reply| {
-            // A policy counts even if its attributes cannot be parsed.
+            // Parse only the fixed header here, so that a policy with unknown attributes is not missed.
             let info = UserPolicyInfo::parse(reply.body).ok();
             found.extend(
                 info.filter(|info| is_foreign_restriction(info, reply.whole))
@@ -337,8 +340,8 @@ impl Xfrm {
         Ok(found)
     }
 
-    /// Deletes all states and policies of weave. The caller must have stopped VXLAN to their
-    /// neighbours, which would otherwise leave unencrypted.
+    /// Deletes all of weave's states and policies. The caller must first stop sending VXLAN packets
+    /// to the affected peers, or those packets would leave unencrypted.
     ///
     /// # Errors
     /// If states or policies cannot be listed or deleted. Stops at the first failure.
@@ -352,8 +355,11 @@ impl Xfrm {
             .try_for_each(|(policy, _)| self.delete_policy(policy))
     }
 
-    /// Deletes the policies that Weave Net 2 has left, and its states between the same addresses
-    /// (wire.md 8.9).
+    /// Deletes the policies that Weave Net 2 has left behind, and its states for the same pairs of
+    /// addresses (wire.md 8.9).
+    ///
+    /// # Errors
+    /// Fails if states or policies cannot be listed or deleted. Stops at the first failure.
     pub fn clear_weave_net(&self) -> Result<(), NetError> {
         let mut pairs = Vec::new();
         for message in self.all_policies()? {
@@ -416,7 +422,7 @@ impl Xfrm {
 
         let mut answers = Vec::new();
         raw_netlink::exchange(&self.0, &bytes, |reply| {
-            // Entries of other programs may have attributes that cannot be parsed.
+            // Skip replies that cannot be parsed: other programs' entries may have unknown attributes.
             if let Ok(NetlinkPayload::InnerMessage(answer)) =
                 NetlinkMessage::deserialize(reply.whole).map(|reply| reply.payload)
             {
@@ -428,7 +434,7 @@ impl Xfrm {
     }
 }
 
-/// Returns whether an error means that the kernel lacks IPsec, ESP or AES-GCM.
+/// Returns whether an error means that the kernel doesn't support IPsec, ESP or AES-GCM.
 #[must_use]
 pub fn is_unsupported(error: &NetError) -> bool {
     matches!(

@@ -1,5 +1,5 @@
-//! Gratuitous ARP and unsolicited neighbour advertisements: update the neighbour caches of other
-//! hosts after an address has moved (control.md 4.5).
+//! Sends gratuitous ARP requests and unsolicited IPv6 neighbour advertisements, so that other hosts
+//! update their neighbour caches after an address has moved (control.md 4.5).
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -10,17 +10,19 @@ use crate::link::Link;
 use crate::{Mac, NetError, Netns};
 
 const BROADCAST: Mac = [0xff; 6];
-/// All nodes of the link: `ff02::1` and its Ethernet address.
+/// The IPv6 multicast address that reaches all nodes on a link, `ff02::1`.
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+/// The Ethernet multicast address that corresponds to `ALL_NODES`.
 const ALL_NODES_MAC: Mac = [0x33, 0x33, 0, 0, 0, 1];
-/// Length of a neighbour advertisement with the option for the Ethernet address, in bytes.
+/// Length in bytes of a neighbour advertisement, including the option that carries the MAC address.
 const ADVERTISEMENT_LEN: u8 = 32;
 const ICMPV6: u8 = 58;
 
-/// Returns an Ethernet frame with an ARP request from `mac` for its own address.
+/// Builds a gratuitous ARP frame, which tells all neighbours that `address` belongs to `mac`.
 #[must_use]
 pub fn gratuitous(mac: Mac, address: Ipv4Addr) -> Vec<u8> {
-    // Ethertype; Ethernet and IPv4 with the lengths of their addresses; request.
+    // The ARP EtherType, the hardware type (Ethernet), the protocol type (IPv4), the lengths of
+    // both kinds of address, and the operation (request).
     let header = [0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0, 1];
     let ip = address.octets();
     [&BROADCAST[..], &mac, &header, &mac, &ip, &[0; 6], &ip].concat()
@@ -38,7 +40,7 @@ pub(crate) fn advertisement(mac: Mac, address: Ipv6Addr) -> Vec<u8> {
         &ALL_NODES_MAC,
         &mac,
         &[0x86, 0xdd],
-        // Version 6, length, next header, hop limit.
+        // The IPv6 header starts with the version, payload length, next header and hop limit.
         &[0x60, 0, 0, 0, 0, ADVERTISEMENT_LEN, ICMPV6, 255],
         &ip,
         &to,
@@ -52,10 +54,10 @@ fn advertisement_message(mac: Mac, address: Ipv6Addr, checksum: u16) -> Vec<u8> 
     let parts: [&[u8]; 6] = [
         &[136, 0],
         &checksum.to_be_bytes(),
-        // Flag "override": replaces the known Ethernet address.
+        // The "override" flag makes receivers replace the MAC address that they have cached.
         &[0x20, 0, 0, 0],
         &address.octets(),
-        // Option 2 with a length of eight bytes: the Ethernet address.
+        // The "target link-layer address" option has type 2 and is one 8-byte unit long.
         &[2, 1],
         &mac,
     ];
@@ -70,14 +72,18 @@ fn checksum(bytes: &[u8]) -> u16 {
     !((folded + (folded >> 16)) as u16)
 }
 
-/// Announces each address through a device, which must be up.
+/// Tells the neighbours of a device that these IP addresses belong to its MAC address. The device
+/// must be up. Does nothing if the device has no MAC address.
+///
+/// # Errors
+/// If the namespace cannot be entered, or a frame cannot be sent.
 pub async fn announce(ns: &Netns, link: &Link, addresses: Vec<IpAddr>) -> Result<(), NetError> {
     let Some(mac) = link.mac else { return Ok(()) };
     let index = link.index;
     let action = format!("announce addresses on {}", link.name);
 
     let sent = ns.try_run(&action, move || {
-        // Protocol 0: the socket receives nothing.
+        // The socket is only for sending. With protocol 0, the kernel delivers no frames to it.
         let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(0)))?;
         for address in addresses {
             send(&socket, index, mac, address)?;
@@ -86,7 +92,7 @@ pub async fn announce(ns: &Netns, link: &Link, addresses: Vec<IpAddr>) -> Result
     });
     let socket = sent.await?;
 
-    // The kernel takes several milliseconds to close a packet socket.
+    // Closing a packet socket blocks for several milliseconds, so do it in the background.
     tokio::task::spawn_blocking(move || drop(socket));
     Ok(())
 }
@@ -102,8 +108,8 @@ fn send(socket: &Socket, index: u32, mac: Mac, address: IpAddr) -> io::Result<()
         .map(drop)
 }
 
-/// Returns the address with which a raw packet socket sends through a device. `protocol` is the
-/// EtherType, in host byte order.
+/// Returns the socket address that makes a raw packet socket send through the device with this
+/// index. `protocol` is the EtherType, in host byte order.
 ///
 /// # Errors
 /// If the index is invalid.
@@ -131,6 +137,7 @@ mod tests {
     fn frame_layout() {
         let frame = gratuitous([2, 0, 0, 0, 0, 9], Ipv4Addr::new(10, 32, 0, 7));
         let hex: String = frame.iter().map(|b| format!("{b:02x}")).collect();
+
         assert_eq!(
             hex,
             "ffffffffffff020000000009080600010800060400010200000000090a200007000000000000\
@@ -142,14 +149,16 @@ mod tests {
     fn advertisements_have_a_valid_checksum() {
         let frame = advertisement([2, 0, 0, 0, 0, 9], "fd77:6561:7665::7".parse().unwrap());
         let hex: String = frame.iter().map(|b| format!("{b:02x}")).collect();
+
         let (ethernet, ip) = hex.split_at(28);
         assert_eq!(ethernet, "33330000000102000000000986dd");
         assert!(
             ip.starts_with("6000000000203affFD77656176650000".to_lowercase().as_str()),
             "{ip}"
         );
-        // Source, destination, length and protocol, followed by the message with its checksum, add
-        // up to zero.
+
+        // The checksum is valid if it comes out as zero when computed over the pseudo-header
+        // (source, destination, length and protocol) and the finished message.
         let covered = [&frame[22..54], &[0, 0, 0, 32, 0, 0, 0, 58], &frame[54..]].concat();
         assert_eq!(checksum(&covered), 0);
         assert_eq!(frame[54..62], [136, 0, frame[56], frame[57], 0x20, 0, 0, 0]);

@@ -1,4 +1,5 @@
-//! Builds tc filters in classic BPF. A load beyond the end of a frame passes that frame.
+//! Builds traffic control (tc) filters in classic BPF. If a program reads beyond the end of a
+//! frame, the kernel stops the program and accepts the frame.
 
 use std::net::IpAddr;
 
@@ -11,21 +12,26 @@ use weave_types::address::IpNetwork;
 use crate::filter::{TcDirection, ingress_filter};
 use crate::link::Link;
 
-/// Attributes and verdicts, from `linux/pkt_cls.h`.
+// Netlink attributes and flags of a BPF filter, from `linux/pkt_cls.h`.
 const TCA_BPF_OPS_LEN: u16 = 4;
 const TCA_BPF_OPS: u16 = 5;
 const TCA_BPF_FLAGS: u16 = 8;
 const TCA_BPF_FLAG_ACT_DIRECT: u32 = 1;
+
+/// Verdict that passes the packet on to the next filter.
 pub const TC_ACT_UNSPEC: i32 = -1;
+/// Verdict that drops the packet.
 pub const TC_ACT_SHOT: i32 = 2;
-/// Offsets of the source address in an Ethernet frame, in bytes.
+
+/// Offset of the IPv4 source address in an Ethernet frame, in bytes.
 const IPV4_SOURCE: i32 = 26;
+/// Offset of the IPv6 source address in an Ethernet frame, in bytes.
 pub const IPV6_SOURCE: i32 = 22;
 
-/// Instructions, each a `struct sock_filter`.
+/// A classic BPF program: a list of instructions, each encoded as a `struct sock_filter`.
 pub type Program = Vec<Vec<u8>>;
 
-/// Returns a conditional jump, with the numbers of instructions that it skips.
+/// Encodes a conditional jump. `if_true` and `if_false` are the numbers of instructions to skip.
 fn jump(code: u32, operand: i32, if_true: u8, if_false: u8) -> Vec<u8> {
     [
         &(code as u16).to_ne_bytes()[..],
@@ -35,11 +41,13 @@ fn jump(code: u32, operand: i32, if_true: u8, if_false: u8) -> Vec<u8> {
     .concat()
 }
 
+/// Encodes an instruction that has no jump offsets, like the C macro `BPF_STMT`.
 pub fn statement(code: u32, operand: i32) -> Vec<u8> {
     jump(code, operand, 0, 0)
 }
 
-/// Returns a program that runs `body` if the word at `offset` has `value` in the bits of `mask`.
+/// Returns a program that runs `body` only if the 32-bit word at `offset`, ANDed with `mask`,
+/// equals `value`.
 pub fn if_equal(offset: i32, mask: i32, value: i32, body: Program) -> Program {
     let test = vec![
         statement(BPF_LD | BPF_ABS, offset),
@@ -81,8 +89,8 @@ fn words(address: IpAddr) -> Vec<i32> {
     }
 }
 
-/// Returns a program that runs `body` if the frame has `bytes` at `offset`. Reads nothing behind
-/// them.
+/// Returns a program that runs `body` only if the frame contains `bytes` at `offset`. The program
+/// never reads past those bytes, so it also works if the frame ends there.
 pub fn if_bytes(offset: i32, bytes: &[u8], mut body: Program) -> Program {
     let mut end = offset;
     for chunk in bytes.chunks(4) {
@@ -96,7 +104,7 @@ pub fn if_bytes(offset: i32, bytes: &[u8], mut body: Program) -> Program {
     body
 }
 
-/// Returns the request that gives a device a filter with this program.
+/// Builds the netlink request that attaches `program` to a device as a tc filter.
 pub fn filter(link: &Link, direction: TcDirection, priority: u16, program: &[Vec<u8>]) -> Message {
     let options = [
         (

@@ -1,5 +1,5 @@
-//! Driver name and checksum offload of an interface, through the ioctl of ethtool. In contrast to
-//! sysfs, the ioctl uses the network namespace of the calling thread.
+//! Reads the driver name of an interface and sets its checksum offload, using the ethtool ioctl.
+//! Unlike sysfs, the ioctl acts on the network namespace of the calling thread.
 
 use std::io;
 use std::net::UdpSocket;
@@ -33,15 +33,20 @@ pub fn driver(interface: &str) -> Option<String> {
         .filter(|name| !name.is_empty())
 }
 
-/// Turns checksum offload on or off. Without it, the kernel completes checksums and segments GSO
-/// packets before it passes frames to the interface. That is slow, but a program that captures
-/// frames at the other end of a veth pair needs it.
+/// Turns transmit checksum offload on or off.
+///
+/// With offload off, the kernel fills in checksums and splits oversized (GSO) packets before it
+/// hands frames to the interface. This is slow, but it is necessary when a program captures the
+/// frames at the other end of a veth pair.
+///
+/// # Errors
+/// If the interface does not exist, or the kernel rejects the change.
 pub fn set_checksum_offload(interface: &str, is_on: bool) -> io::Result<()> {
     let mut setting = EthtoolValue {
         cmd: ETHTOOL_STXCSUM,
         data: is_on.into(),
     };
-    // SAFETY: `EthtoolValue` is the structure of this command.
+    // SAFETY: `EthtoolValue` is the structure that the kernel expects for this command.
     unsafe { ethtool(interface, &mut setting) }
 }
 
@@ -51,7 +56,7 @@ fn query(interface: &str) -> io::Result<DriverInfo> {
         driver: [0; 32],
         rest: [0; 160],
     };
-    // SAFETY: `DriverInfo` is the structure of this command.
+    // SAFETY: `DriverInfo` is the structure that the kernel expects for this command.
     unsafe { ethtool(interface, &mut info) }?;
     Ok(info)
 }
@@ -59,7 +64,8 @@ fn query(interface: &str) -> io::Result<DriverInfo> {
 /// Runs an ethtool command.
 ///
 /// # Safety
-/// `data` must be the structure that belongs to the command in its first field.
+/// The first field of `data` is the command number, and `T` must be the structure that the kernel
+/// expects for that command.
 unsafe fn ethtool<T>(interface: &str, data: &mut T) -> io::Result<()> {
     // SAFETY: all-zero is a valid `ifreq`.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
@@ -93,23 +99,27 @@ mod tests {
         assert_eq!(driver("a-name-that-is-far-too-long"), None);
     }
 
+    /// Returns 1 if transmit checksum offload is enabled on `pair0`, and 0 otherwise.
+    fn tx_offload() -> u32 {
+        let mut setting = EthtoolValue { cmd: 0x16, data: 7 };
+        // SAFETY: `EthtoolValue` is the structure that the kernel expects for `ETHTOOL_GTXCSUM`.
+        unsafe { ethtool("pair0", &mut setting) }.unwrap();
+        setting.data
+    }
+
     #[tokio::test]
     #[ignore = "needs root"]
     async fn checksum_offload_is_disabled() {
         let nl = new_host().await;
         ip(nl.ns(), "link add pair0 type veth peer name pair1").await;
-        let tx_offload = || {
-            let mut setting = EthtoolValue { cmd: 0x16, data: 7 };
-            // SAFETY: `EthtoolValue` is the structure of this command, `ETHTOOL_GTXCSUM`.
-            unsafe { ethtool("pair0", &mut setting) }.unwrap();
-            setting.data
-        };
         assert_eq!(nl.ns().run(tx_offload).await.unwrap(), 1);
+
         let set = nl
             .ns()
             .run(|| set_checksum_offload("pair0", false))
             .await
             .unwrap();
+
         assert!(set.is_ok(), "{set:?}");
         assert_eq!(nl.ns().run(tx_offload).await.unwrap(), 0);
     }

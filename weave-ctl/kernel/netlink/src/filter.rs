@@ -1,4 +1,5 @@
-//! Traffic control filters at the clsact qdisc of a device.
+//! Manages traffic control (tc) filters. They attach to a device's `clsact` queueing discipline
+//! (qdisc), which has one hook for incoming and one for outgoing packets.
 
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::tc::{TcAttribute, TcHandle, TcMessage};
@@ -6,7 +7,7 @@ use netlink_packet_route::tc::{TcAttribute, TcHandle, TcMessage};
 use crate::link::Link;
 use crate::{NetError, Netlink};
 
-/// Packets of a device that a filter sees.
+/// Whether a filter sees the outgoing or the incoming packets of its device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TcDirection {
     /// Outgoing packets.
@@ -15,14 +16,14 @@ pub enum TcDirection {
     Ingress,
 }
 
-/// Returns a handle of the clsact qdisc: its own for 0, and otherwise that of the filters of one
-/// direction.
+/// Returns a tc handle within the clsact qdisc. A `minor` of 0 identifies the qdisc itself;
+/// `MIN_INGRESS` and `MIN_EGRESS` identify its two hooks.
 fn clsact(minor: u16) -> TcHandle {
     let major = TcHandle::CLSACT.major;
     TcHandle { major, minor }
 }
 
-/// Returns a message about the clsact qdisc of a device.
+/// Builds the netlink message that identifies the clsact qdisc of a device.
 fn qdisc(link: &Link) -> TcMessage {
     let mut qdisc = TcMessage::with_index(link.index.cast_signed());
     qdisc.header.parent = TcHandle::CLSACT;
@@ -33,7 +34,8 @@ fn qdisc(link: &Link) -> TcMessage {
     qdisc
 }
 
-/// Returns a message about the filter with this priority, for all frames that arrive at a device.
+/// Builds the netlink message that identifies a device's ingress filter with this priority. The
+/// filter applies to frames of all protocols.
 pub fn ingress_filter(link: &Link, priority: u16) -> TcMessage {
     let mut filter = TcMessage::with_index(link.index.cast_signed());
     filter.header.parent = clsact(TcHandle::MIN_INGRESS);
@@ -42,17 +44,21 @@ pub fn ingress_filter(link: &Link, priority: u16) -> TcMessage {
 }
 
 impl Netlink {
-    /// Gives a device the clsact qdisc, unless it has it. `action` names the purpose in an error.
+    /// Adds the clsact qdisc to a device, unless it is already there.
+    ///
+    /// # Errors
+    /// If the kernel rejects the request. The message reads "cannot `action`: …".
     pub async fn add_clsact(&self, action: &str, link: &Link) -> Result<(), NetError> {
         self.create(action, Message::NewQueueDiscipline(qdisc(link)))
             .await
     }
 
-    /// Calls `remove`, and deletes the clsact qdisc if that has removed the last filter of a
-    /// device. A qdisc that was empty before may be another program's.
+    /// Calls `remove`, which should detach filters from the device, and then deletes the clsact qdisc
+    /// if no filter is left. A qdisc that was already empty is kept, because another program may have
+    /// created it.
     ///
     /// # Errors
-    /// If the kernel does not list the filters, or does not delete the qdisc.
+    /// If the filters cannot be listed, or the qdisc cannot be deleted.
     pub async fn remove_filters(&self, link: &Link, remove: impl FnOnce()) -> Result<(), NetError> {
         let had_filters = self.has_any_filter(link).await;
         remove();
@@ -78,7 +84,7 @@ impl Netlink {
     /// Returns whether the device has a filter of this priority in one direction.
     ///
     /// # Errors
-    /// If the kernel does not list the filters.
+    /// If the filters cannot be listed.
     pub async fn has_filter(
         &self,
         ifindex: u32,
@@ -94,7 +100,7 @@ impl Netlink {
     /// Returns the priorities of the clsact filters of an interface, in one direction.
     ///
     /// # Errors
-    /// If the kernel refuses.
+    /// If the filters cannot be listed.
     pub async fn filter_priorities(
         &self,
         ifindex: u32,
@@ -133,6 +139,7 @@ mod tests {
             !nl.has_filter(lo, TcDirection::Ingress, 7).await.unwrap(),
             "without the qdisc"
         );
+
         tc(nl.ns(), "qdisc add dev lo clsact").await;
         tc(
             nl.ns(),
@@ -148,6 +155,7 @@ mod tests {
             !nl.has_filter(lo, TcDirection::Egress, 8).await.unwrap(),
             "another priority"
         );
+
         tc(nl.ns(), "qdisc del dev lo clsact").await;
         assert!(!nl.has_filter(lo, TcDirection::Egress, 7).await.unwrap());
     }

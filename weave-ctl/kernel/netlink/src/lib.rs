@@ -1,10 +1,11 @@
-//! The kernel's network configuration, through netlink: devices, addresses, routes, traffic control
-//! filters, Open vSwitch datapaths and network namespaces. This crate doesn't know which devices
-//! weave creates, or what it stores on them.
+//! Reads and changes the kernel's network configuration through netlink: devices, addresses,
+//! routes, traffic control filters, Open vSwitch datapaths and network namespaces. This crate
+//! doesn't know which devices weave creates, or what it stores on them.
 //!
 //! A [`Netns`] is an open network namespace, and a [`Netlink`] is a connection to one. Most
 //! functions take one of the two; the others use the namespace of the calling thread. A
-//! [`link::Link`] is a snapshot of one device. All crates of this group fail with [`NetError`].
+//! [`link::Link`] is a snapshot of one device. [`NetError`] is the error type of this crate and of
+//! the network crates that build on it.
 //!
 //! ```no_run
 //! use weave_netlink::{NetError, Netlink, Netns};

@@ -40,19 +40,20 @@ pub struct Link {
     pub mac: Option<Mac>,
     /// MTU in bytes, without the Ethernet header.
     pub mtu: u32,
-    /// Whether the kernel divides all GSO packets into segments before the device gets them.
+    /// Whether the device refuses oversized (GSO) packets, so that the kernel splits them into
+    /// MTU-sized segments first.
     pub refuses_gso: bool,
     /// Index of the bridge, bond or VRF that the device belongs to.
     pub master: Option<u32>,
     /// Device type, for example `bridge`, `veth` or `vxlan`; `None` for most hardware.
     pub kind: Option<String>,
-    /// Administratively up.
+    /// Whether the device is administratively up, as after `ip link set up`.
     pub up: bool,
     /// Whether the device has a carrier.
     pub running: bool,
     /// Index of the other end of a veth pair, or of the underlying device.
     pub peer: Option<u32>,
-    /// ID of the namespace of `peer`, if it differs from that of this device.
+    /// ID of the network namespace that contains `peer`; `None` if both are in the same namespace.
     pub peer_nsid: Option<i32>,
     /// Bridge port state, if the device is a bridge port.
     pub port: Option<BridgePortInfo>,
@@ -62,16 +63,17 @@ pub struct Link {
     pub alternative_names: Vec<String>,
     /// Link group, which firewall rules can match; 0 by default.
     pub group: u32,
-    /// VXLAN devices only: their settings.
+    /// VXLAN settings; `None` for other kinds of device.
     pub vxlan: Option<Vxlan>,
-    /// Bridges only: whether the spanning tree protocol or multicast snooping is enabled.
+    /// Whether this is a bridge with the spanning tree protocol or multicast snooping enabled. Either
+    /// can stop the bridge from flooding a frame to all ports.
     pub restricts_flooding: bool,
     /// Whether an XDP program is attached.
     pub xdp: bool,
 }
 
-/// Returns the bridges whose ports all lead to containers or virtual machines of this host, and the
-/// bridge whose name is given in `docker`.
+/// Returns the bridges that connect only containers or virtual machines on this host. Docker's
+/// bridge, whose name is `docker`, is included regardless of its ports.
 pub fn container_bridges<'a>(links: &'a [Link], docker: &'a str) -> impl Iterator<Item = &'a Link> {
     links
         .iter()
@@ -79,6 +81,7 @@ pub fn container_bridges<'a>(links: &'a [Link], docker: &'a str) -> impl Iterato
         .filter(move |bridge| bridge.name == docker || !has_external_port(bridge, links))
 }
 
+/// Returns whether a bridge has a port that may lead off this host, such as a physical device.
 fn has_external_port(bridge: &Link, links: &[Link]) -> bool {
     const INTERNAL: [&str; 5] = ["veth", "netkit", "tun", "dummy", "ifb"];
 
@@ -112,7 +115,7 @@ pub struct BridgePortInfo {
 }
 
 impl Link {
-    /// Converts a kernel message.
+    /// Parses the kernel's netlink description of a device.
     #[must_use]
     pub fn from_message(message: &LinkMessage) -> Self {
         let mut link = Self {
@@ -153,6 +156,7 @@ impl Link {
         link
     }
 
+    /// Copies one item of `IFLA_LINKINFO`, the attribute with type-specific settings, into `self`.
     fn read_info(&mut self, info: &LinkInfo) {
         match info {
             LinkInfo::Kind(kind) => self.kind = Some(kind.to_string()),
@@ -221,7 +225,7 @@ fn alternative_names(properties: &[Prop]) -> Vec<String> {
         .collect()
 }
 
-/// Returns an error for names that are invalid for the kernel or in a path below `/proc/sys`.
+/// Checks that a device name is valid for the kernel, and safe to use in a path under `/proc/sys`.
 ///
 /// # Errors
 /// [`NetError::BadName`] unless the name has 1 to 15 visible ASCII characters other than `/` and
@@ -274,7 +278,7 @@ impl Netlink {
     /// Returns the device with this index in the namespace `nsid`, if it exists.
     ///
     /// # Errors
-    /// If the kernel refuses.
+    /// If the netlink request fails.
     pub async fn link_in(&self, nsid: i32, index: u32) -> Result<Option<Link>, NetError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
@@ -286,7 +290,7 @@ impl Netlink {
     async fn get_link(&self, action: &str, message: LinkMessage) -> Result<Option<Link>, NetError> {
         match self.get(action, Message::GetLink(message)).await {
             Ok(answers) => Ok(links(answers).next()),
-            // `EINVAL`: the namespace no longer exists.
+            // `ENODEV` means that the device is gone, and `EINVAL` that its whole namespace is.
             Err(e) if matches!(e.errno(), Some(libc::ENODEV | libc::EINVAL)) => Ok(None),
             Err(e) => Err(e),
         }
@@ -295,15 +299,15 @@ impl Netlink {
     /// Returns all devices.
     ///
     /// # Errors
-    /// If the kernel does not list the devices.
+    /// If the devices cannot be listed.
     pub async fn links(&self) -> Result<Vec<Link>, NetError> {
         self.links_where(|_| true).await
     }
 
-    /// Returns the selected devices.
+    /// Returns the devices for which `is_selected` returns true.
     ///
     /// # Errors
-    /// If the kernel does not list the devices.
+    /// If the devices cannot be listed.
     pub async fn links_where(
         &self,
         is_selected: impl Fn(&Link) -> bool,
@@ -319,20 +323,25 @@ impl Netlink {
         }
     }
 
-    /// Makes [`Self::links`] ask the kernel about the selected devices. It reports no change of
-    /// [`Link::xdp`] or [`Link::refuses_gso`].
+    /// Marks the selected devices as stale in the cache, so that the next [`Self::links`] reads them
+    /// from the kernel again. Call this after changing [`Link::xdp`] or [`Link::refuses_gso`], because
+    /// the kernel sends no notification for those.
     pub async fn invalidate_links(&self, is_selected: impl Fn(&Link) -> bool) {
         if let Some(table) = &self.link_table {
             table.lock().await.invalidate(is_selected);
         }
     }
 
+    /// Reads all devices from the kernel, bypassing the cache.
     pub(crate) async fn dump_links(&self) -> Result<Vec<Link>, NetError> {
         let request = Message::GetLink(LinkMessage::default());
         Ok(links(self.dump("list network devices", request).await?).collect())
     }
 
-    /// Returns all devices in the namespace `nsid`; none if that no longer exists.
+    /// Returns all devices in the namespace `nsid`, or an empty list if the namespace no longer exists.
+    ///
+    /// # Errors
+    /// If the devices cannot be listed.
     pub async fn links_in(&self, nsid: i32) -> Result<Vec<Link>, NetError> {
         let mut message = LinkMessage::default();
         message.attributes.push(LinkAttribute::IfNetnsId(nsid));
@@ -349,14 +358,18 @@ impl Netlink {
     /// Returns the ports of the bridge with this index.
     ///
     /// # Errors
-    /// If the kernel does not list the devices.
+    /// If the devices cannot be listed.
     pub async fn ports(&self, bridge: u32) -> Result<Vec<Link>, NetError> {
         self.links_where(|link| link.master == Some(bridge)).await
     }
 
-    /// Returns the devices whose other ends are in a namespace.
+    /// Returns the devices whose peer, such as the other end of a veth pair, is in the namespace `ns`.
+    ///
+    /// # Errors
+    /// If the devices cannot be listed, or the ID of the namespace cannot be looked up.
     pub async fn links_into(&self, ns: &crate::Netns) -> Result<Vec<Link>, NetError> {
-        // Reading a device gives the namespace of its other end an ID.
+        // The kernel assigns an ID to a peer's namespace only when the device is read. List the devices
+        // first, so that `nsid_of` finds an ID.
         self.links_where(|_| false).await?;
         match self.nsid_of(ns).await? {
             Some(nsid) => self.links_where(|link| link.peer_nsid == Some(nsid)).await,
@@ -367,21 +380,24 @@ impl Netlink {
     /// Returns the IPv4 addresses of a device, oldest first.
     ///
     /// # Errors
-    /// If the kernel does not list the addresses.
+    /// If the addresses cannot be listed.
     pub async fn addresses(&self, index: u32) -> Result<Vec<Cidr>, NetError> {
         let found = self.addresses_of(AddressFamily::Inet, None, index).await?;
         Ok(ipv4(&found).collect())
     }
 
-    /// Returns the IPv6 addresses of a device in the namespace `nsid`, oldest first, without
-    /// link-local ones.
+    /// Returns the IPv6 addresses of a device, oldest first, except link-local addresses. The device is
+    /// in the namespace `nsid`, or in this connection's namespace if `nsid` is `None`.
+    ///
+    /// # Errors
+    /// If the addresses cannot be listed.
     pub async fn ipv6_addresses_in(
         &self,
         nsid: Option<i32>,
         index: u32,
     ) -> Result<Vec<Ipv6Network>, NetError> {
         let found = self.addresses_of(AddressFamily::Inet6, nsid, index).await?;
-        // The kernel lists the newest address first.
+        // The kernel lists the newest IPv6 address first, so reverse the order.
         let mut found: Vec<Ipv6Network> = ipv6(&found).collect();
         found.reverse();
         found.retain(|address| !address.ip().is_unicast_link_local());
@@ -389,6 +405,9 @@ impl Netlink {
     }
 
     /// Returns the link-local IPv6 addresses of a device.
+    ///
+    /// # Errors
+    /// If the addresses cannot be listed.
     pub async fn link_local_addresses(&self, index: u32) -> Result<Vec<Ipv6Network>, NetError> {
         let found = self.addresses_of(AddressFamily::Inet6, None, index).await?;
         Ok(ipv6(&found)
@@ -396,8 +415,11 @@ impl Netlink {
             .collect())
     }
 
-    /// Returns the addresses of a device in the namespace `nsid`: IPv4 first, then IPv6 without
-    /// link-local ones.
+    /// Returns the IPv4 and then the IPv6 addresses of a device, except link-local IPv6 addresses. The
+    /// device is in the namespace `nsid`, or in this connection's namespace if `nsid` is `None`.
+    ///
+    /// # Errors
+    /// If the addresses cannot be listed.
     pub async fn all_addresses_in(
         &self,
         nsid: Option<i32>,
@@ -439,6 +461,9 @@ impl Netlink {
     }
 
     /// Adds an address to a device. Idempotent.
+    ///
+    /// # Errors
+    /// If the device is gone, or the kernel rejects the address.
     pub async fn add_address(&self, link: &Link, address: IpNetwork) -> Result<(), NetError> {
         let action = format!("add {address} to {}", link.name);
         let message = Message::NewAddress(address_message(link, address));
@@ -446,23 +471,29 @@ impl Netlink {
     }
 
     /// Removes an address from a device. Idempotent.
+    ///
+    /// # Errors
+    /// If the device is gone, or the kernel rejects the request.
     pub async fn remove_address(&self, link: &Link, address: IpNetwork) -> Result<(), NetError> {
         let action = format!("remove {address} from {}", link.name);
         let message = Message::DelAddress(address_message(link, address));
         ignore_errno(self.change(&action, message).await, libc::EADDRNOTAVAIL)
     }
 
-    /// Sets a device up.
+    /// Brings a device up.
+    ///
+    /// # Errors
+    /// If the device is gone, or the kernel rejects the request.
     pub async fn set_up(&self, link: &Link) -> Result<(), NetError> {
         let message = LinkUnspec::new_with_index(link.index).up().build();
         self.change_link(&format!("set {} up", link.name), message)
             .await
     }
 
-    /// Sets a device down. A missing device is not an error.
+    /// Takes a device down. A missing device is not an error.
     ///
     /// # Errors
-    /// If the kernel refuses.
+    /// If the kernel rejects the request.
     pub async fn set_down(&self, link: &Link) -> Result<(), NetError> {
         let message = LinkUnspec::new_with_index(link.index).down().build();
         let changed = self
@@ -471,7 +502,8 @@ impl Netlink {
         ignore_errno(changed, libc::ENODEV)
     }
 
-    /// Gives a device another name, and sets it up. Before Linux 6.2 it has to be down for that.
+    /// Renames a device and brings it up. The device is taken down first, because Linux before 6.2
+    /// cannot rename a device that is up.
     ///
     /// # Errors
     /// If the kernel refuses, for example because the name is taken. The device may then be left
@@ -498,6 +530,9 @@ impl Netlink {
     }
 
     /// Sets the Ethernet address of a device.
+    ///
+    /// # Errors
+    /// If the device is gone, or the kernel rejects the address.
     pub async fn set_mac(&self, link: &Link, mac: Mac) -> Result<(), NetError> {
         let action = format!(
             "set the address of {} to {}",
@@ -511,7 +546,7 @@ impl Netlink {
     /// Deletes a device. Idempotent.
     ///
     /// # Errors
-    /// If the kernel refuses. A missing device is not an error.
+    /// If the kernel rejects the request. A missing device is not an error.
     pub async fn delete(&self, link: &Link) -> Result<(), NetError> {
         let message = LinkUnspec::new_with_index(link.index).build();
         let action = format!("delete {}", link.name);
@@ -519,11 +554,18 @@ impl Netlink {
         ignore_errno(deleted, libc::ENODEV)
     }
 
+    /// Applies the settings in `message` to an existing device.
+    ///
+    /// # Errors
+    /// If the device is gone, or the kernel rejects a setting. The message reads "cannot `action`: …".
     pub async fn change_link(&self, action: &str, message: LinkMessage) -> Result<(), NetError> {
         self.change(action, Message::NewLink(message)).await
     }
 
     /// Sets one attribute of a device.
+    ///
+    /// # Errors
+    /// If the device is gone, or the kernel rejects the value. The message reads "cannot `action`: …".
     pub async fn set(
         &self,
         action: &str,
@@ -534,7 +576,8 @@ impl Netlink {
         self.change_link(action, link.build()).await
     }
 
-    /// Sets [`Link::refuses_gso`].
+    /// Sets whether the kernel must split oversized (GSO) packets before it hands them to the device.
+    /// See [`Link::refuses_gso`].
     ///
     /// # Errors
     /// If the device is gone, or the kernel refuses the change.
@@ -547,12 +590,18 @@ impl Netlink {
         Ok(())
     }
 
-    /// Sets the alias of a device, a free text.
+    /// Sets the alias of a device, which is a free-form description.
+    ///
+    /// # Errors
+    /// If the device is gone, or the alias is too long.
     pub async fn set_alias(&self, action: &str, index: u32, alias: String) -> Result<(), NetError> {
         self.set(action, index, LinkAttribute::IfAlias(alias)).await
     }
 
     /// Adds alternative names to a device.
+    ///
+    /// # Errors
+    /// If the device is gone, or a name is invalid or already in use.
     pub async fn add_names(
         &self,
         action: &str,
@@ -570,6 +619,9 @@ impl Netlink {
     }
 
     /// Removes alternative names from a device.
+    ///
+    /// # Errors
+    /// If the device is gone, or does not have one of the names.
     pub async fn remove_names(
         &self,
         action: &str,
@@ -587,12 +639,19 @@ impl Netlink {
             .await
     }
 
+    /// Creates the device that `message` describes.
+    ///
+    /// # Errors
+    /// If the name is already in use, or the kernel rejects the device's type or settings.
     pub async fn create_link(&self, action: &str, message: LinkMessage) -> Result<(), NetError> {
         self.add(action, Message::NewLink(message)).await
     }
 }
 
 /// Treats the kernel error `errno` as success.
+///
+/// # Errors
+/// Returns any other error in `result` unchanged.
 pub fn ignore_errno<T>(result: Result<T, NetError>, errno: i32) -> Result<(), NetError> {
     match result {
         Err(e) if e.errno() != Some(errno) => Err(e),
@@ -607,8 +666,9 @@ fn links(answers: Vec<Message>) -> impl Iterator<Item = Link> {
     })
 }
 
-/// Returns the message that adds or removes an address. An IPv6 address is usable at once: the
-/// allocator has ensured that no other container has it.
+/// Builds the netlink message that adds or removes an address. Duplicate address detection is
+/// turned off for IPv6, so the address is usable immediately. This is safe because weave's
+/// allocator never gives the same address to two containers.
 pub(crate) fn address_message(link: &Link, address: IpNetwork) -> AddressMessage {
     match address {
         IpNetwork::V4(address) => AddressMessageBuilder::<Ipv4Addr>::new()
@@ -646,13 +706,16 @@ mod tests {
             "link add a0 master br0 address 02:00:00:00:00:0a mtu 1400 type veth peer name b0",
         )
         .await;
+
         let br = nl.link("br0").await.unwrap();
         let a = nl.link("a0").await.unwrap();
         let b = nl.link("b0").await.unwrap();
+
         assert_eq!((a.mac, a.mtu), (Some([2, 0, 0, 0, 0, 10]), 1400));
         assert_eq!((a.master, a.peer), (Some(br.index), Some(b.index)));
         assert!(a.is(&InfoKind::Veth) && br.is(&InfoKind::Bridge) && !a.up);
         assert_eq!(nl.ports(br.index).await.unwrap(), std::slice::from_ref(&a));
+
         let all = nl.links().await.unwrap();
         assert!(
             all.contains(&br) && all.contains(&a) && all.contains(&b),
@@ -663,6 +726,7 @@ mod tests {
         nl.set_mtu(&b, 1234).await.unwrap();
         nl.set_mac(&b, [2, 0, 0, 0, 0, 11]).await.unwrap();
         nl.set_up(&b).await.unwrap();
+
         let seen = ip_link(nl.ns(), "b0").await;
         assert_eq!(seen["mtu"], 1234);
         assert_eq!(seen["address"], "02:00:00:00:00:0b");
@@ -670,6 +734,7 @@ mod tests {
 
         nl.delete(&b).await.unwrap();
         nl.delete(&b).await.unwrap();
+
         assert!(
             nl.find_link("a0").await.unwrap().is_none(),
             "both ends of a pair are deleted"
@@ -683,15 +748,19 @@ mod tests {
     async fn addresses_are_added_and_removed() {
         let nl = new_host().await;
         let lo = nl.link("lo").await.unwrap();
-        let [one, two] = ["10.2.1.1/24", "10.2.2.1/24"].map(|text| text.parse::<Cidr>().unwrap());
-        for address in [one, two, one] {
+        let [first, second] =
+            ["10.2.1.1/24", "10.2.2.1/24"].map(|text| text.parse::<Cidr>().unwrap());
+
+        for address in [first, second, first] {
             nl.add_address(&lo, address.into()).await.unwrap();
         }
-        assert_eq!(nl.addresses(lo.index).await.unwrap(), [one, two]);
+
+        assert_eq!(nl.addresses(lo.index).await.unwrap(), [first, second]);
         assert!(ip(nl.ns(), "addr show lo").await.contains("10.2.2.1/24"));
-        nl.remove_address(&lo, one.into()).await.unwrap();
-        nl.remove_address(&lo, one.into()).await.unwrap();
-        assert_eq!(nl.addresses(lo.index).await.unwrap(), [two]);
+
+        nl.remove_address(&lo, first.into()).await.unwrap();
+        nl.remove_address(&lo, first.into()).await.unwrap();
+        assert_eq!(nl.addresses(lo.index).await.unwrap(), [second]);
     }
 
     #[test]
@@ -704,15 +773,18 @@ mod tests {
         }
     }
 
-    #[test]
-    fn bridges_with_external_ports_are_excluded() {
-        let link = |index, name: &str, kind: Option<&str>, master| Link {
+    fn link(index: u32, name: &str, kind: Option<&str>, master: Option<u32>) -> Link {
+        Link {
             index,
             name: name.to_owned(),
             kind: kind.map(str::to_owned),
             master,
             ..Link::default()
-        };
+        }
+    }
+
+    #[test]
+    fn bridges_with_external_ports_are_excluded() {
         let links = [
             link(1, "eth0", None, Some(2)),
             link(2, "br0", Some("bridge"), None),
@@ -723,6 +795,7 @@ mod tests {
             link(7, "eth0.7", Some("vlan"), Some(8)),
             link(8, "lan", Some("bridge"), None),
         ];
+
         let found: Vec<u32> = container_bridges(&links, "docker0")
             .map(|bridge| bridge.index)
             .collect();

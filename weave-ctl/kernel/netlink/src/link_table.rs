@@ -1,8 +1,8 @@
-//! Copy of a namespace's devices, so that listing them costs only as much as has changed.
+//! Caches the devices of a namespace, so that a listing only has to read the devices that changed.
 //!
-//! The kernel queues a notification before it acknowledges the change, and each listing reads that
-//! queue first. The copy is thus as recent as a dump would be. A notification only tells which
-//! device to read again.
+//! The kernel queues a notification before it acknowledges a change, and each listing drains that
+//! queue first. The cache is therefore as up to date as a full dump would be. Notifications are not
+//! parsed in full: they only tell the cache which devices to read again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,32 +15,36 @@ use rtnetlink::MulticastGroup;
 use crate::link::Link;
 use crate::{NetError, Netlink, raw_netlink};
 
-/// Time after which all devices are read, in case a kernel omits a notification.
+/// How long the cache is trusted before all devices are read again, in case the kernel omitted a
+/// notification.
 const MAX_AGE: Duration = Duration::from_secs(60);
-/// Number of devices from which one dump is faster than a request for each.
+/// If more devices than this are stale, one full dump is faster than a request for each device.
 const MAX_REQUESTS: usize = 32;
-/// Length of a notification up to the end of `ifi_index`, in bytes.
+/// Number of bytes to read from a notification. They end with the device's index, `ifi_index`.
 const HEAD_LEN: usize = 24;
 
-/// Devices of one namespace.
+/// Cache of the devices in one namespace, kept up to date by the kernel's notifications.
 #[derive(Debug)]
 pub(crate) struct LinkTable {
     notifications: Socket,
     by_index: BTreeMap<u32, Link>,
-    /// Devices to read again.
+    /// Indices of the devices that may have changed, and must be read again.
     stale: BTreeSet<u32>,
-    /// Time of the latest dump; `None` if notifications have been lost since.
+    /// Time of the latest full dump. `None` forces a new dump, for example after lost notifications.
     dumped_at: Option<Instant>,
 }
 
-/// Returns whether the kernel reports a device's changes. It doesn't for one that is down, nor that
-/// the other end of a pair has moved into a container.
+/// Returns whether the kernel's notifications are enough to keep this device up to date. The kernel
+/// sends none for a device that is down, or when the other end of a pair moves into a container.
 fn is_reported(link: &Link) -> bool {
     link.up && (!link.is_pair() || (link.running && link.peer_nsid.is_some()))
 }
 
 impl LinkTable {
-    /// Begins to follow the namespace of the calling thread.
+    /// Creates an empty cache, and subscribes to device changes in the calling thread's namespace.
+    ///
+    /// # Errors
+    /// If the netlink socket cannot be opened.
     pub fn new() -> io::Result<Self> {
         Ok(Self {
             notifications: raw_netlink::subscribe(NETLINK_ROUTE, &[MulticastGroup::Link as u32])?,
@@ -56,7 +60,10 @@ impl LinkTable {
         self.stale.extend(selected.map(|link| link.index));
     }
 
-    /// Returns the selected devices, ascending by index. Cancel safe.
+    /// Refreshes the cache and returns the selected devices, sorted by index. This is cancel safe.
+    ///
+    /// # Errors
+    /// If the stale devices cannot be read from the kernel.
     pub async fn list(
         &mut self,
         nl: &Netlink,
@@ -89,16 +96,19 @@ impl LinkTable {
             .collect())
     }
 
+    /// Drains the queue of notifications, and marks the devices that they mention as stale.
     fn read_notifications(&mut self) {
         loop {
-            // Each datagram has one notification, and the kernel discards what doesn't fit.
+            // Each datagram contains one notification. Only its start is needed, and the kernel
+            // discards the bytes that don't fit in the buffer.
             let mut head = [0; HEAD_LEN];
             match self.notifications.recv(&mut &mut head[..], 0) {
                 Ok(_) => self
                     .stale
                     .extend(head.last_chunk().copied().map(u32::from_ne_bytes)),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                // The kernel reports a further overflow only once the queue has been empty.
+                // The queue overflowed, so force a full dump. Keep draining, because the kernel
+                // won't report another overflow until the queue has been emptied.
                 Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => self.dumped_at = None,
                 Err(_) => {
                     self.dumped_at = None;
@@ -115,26 +125,30 @@ mod tests {
     use super::*;
     use crate::testing::{ip, new_host};
 
+    /// Clears the fields that depend on the carrier. The kernel updates them in the background, so
+    /// they can differ between two listings.
+    fn without_carrier(links: Vec<Link>) -> Vec<Link> {
+        links
+            .into_iter()
+            .map(|link| Link {
+                running: false,
+                port: None,
+                ..link
+            })
+            .collect()
+    }
+
+    async fn assert_matches_dump(nl: &Netlink, step: &str) {
+        let listed = nl.links().await.unwrap();
+        let dumped = nl.dump_links().await.unwrap();
+        assert_eq!(without_carrier(listed), without_carrier(dumped), "{step}");
+    }
+
     #[tokio::test]
     #[ignore = "needs root"]
     async fn the_table_equals_a_dump_after_each_change() {
         let nl = new_host().await.with_link_table().await.unwrap();
-        let check = async |step: &str| {
-            // The kernel updates the carrier in the background.
-            let settled = |all: Vec<Link>| {
-                Vec::from_iter(all.into_iter().map(|link| Link {
-                    running: false,
-                    port: None,
-                    ..link
-                }))
-            };
-            let listed = nl.links().await.unwrap();
-            assert_eq!(
-                settled(listed),
-                settled(nl.dump_links().await.unwrap()),
-                "{step}"
-            );
-        };
+
         for step in [
             "link add br0 type bridge",
             "link set br0 alias down",
@@ -148,13 +162,15 @@ mod tests {
             "link del far",
         ] {
             ip(nl.ns(), step).await;
-            check(step).await;
+            assert_matches_dump(&nl, step).await;
         }
+
+        // Make enough changes to overflow the queue of notifications.
         let bridge = nl.link("br0").await.unwrap();
         for mtu in 1300..2300 {
             nl.set_mtu(&bridge, mtu).await.unwrap();
         }
         ip(nl.ns(), "link add late type bridge").await;
-        check("an overflow").await;
+        assert_matches_dump(&nl, "an overflow").await;
     }
 }

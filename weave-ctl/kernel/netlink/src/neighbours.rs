@@ -13,18 +13,19 @@ use crate::{NetError, Netlink};
 /// Unit of the times in `struct nda_cacheinfo`, which is 1 / `USER_HZ`.
 const TICK: Duration = Duration::from_millis(10);
 
-/// Address that a namespace has tried to reach, and at which nothing has answered.
+/// A neighbour that has not answered this namespace's ARP requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SilentNeighbour {
+    /// IP address of the neighbour.
     pub address: Ipv4Addr,
-    /// Time since the latest attempt.
+    /// Time since the namespace last tried to reach the neighbour.
     pub age: Duration,
 }
 
-/// Returns the neighbours whose address resolution has failed, or is still without an answer.
+/// Returns the IPv4 neighbours for which ARP resolution has failed or is still pending.
 ///
 /// # Errors
-/// If the kernel does not list them.
+/// If the neighbour table cannot be read.
 pub async fn silent(nl: &Netlink) -> Result<Vec<SilentNeighbour>, NetError> {
     let mut request = NeighbourMessage::default();
     request.header.family = AddressFamily::Inet;

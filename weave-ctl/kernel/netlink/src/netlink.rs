@@ -1,4 +1,8 @@
-//! Netlink connection to one network namespace.
+//! A routing netlink connection to one network namespace.
+//!
+//! `Netlink` provides the generic requests: get, dump, add, replace and change. Other modules build
+//! on them to manage devices, addresses, routes and filters. Each request takes an `action`, which
+//! completes the error message "cannot …".
 
 use std::io;
 use std::net::IpAddr;
@@ -21,7 +25,8 @@ use crate::link::ignore_errno;
 use crate::link_table::LinkTable;
 use crate::{NetError, Netns};
 
-/// Header flag of a dump that changed while the kernel wrote it.
+/// Header flag by which the kernel warns that objects changed during a dump, so the dump may be
+/// inconsistent.
 const NLM_F_DUMP_INTR: u16 = 0x10;
 /// Maximum number of attempts to get a consistent dump.
 const DUMP_ATTEMPTS: usize = 5;
@@ -42,18 +47,24 @@ pub struct Netlink {
     /// Serialises dumps: the kernel allows one at a time per socket and refuses others with
     /// `EBUSY`.
     dumping: Arc<Mutex<()>>,
-    /// See [`Self::with_link_table`].
+    /// Cache of the namespace's devices, if [`Self::with_link_table`] has enabled it.
     pub(crate) link_table: Option<Arc<Mutex<LinkTable>>>,
 }
 
 impl Netlink {
-    /// Reads one object.
+    /// Requests a single object, such as a device or a route, and returns the kernel's reply.
+    ///
+    /// # Errors
+    /// If the object does not exist, or the request fails. The message reads "cannot `action`: …".
     pub async fn get(&self, action: &str, message: Message) -> Result<Vec<Message>, NetError> {
         Ok(self.request(action, 0, message).await?.answers)
     }
 
-    /// Reads all objects that match. A dump whose objects changed meanwhile is repeated; after
-    /// [`DUMP_ATTEMPTS`] the last one is returned as it is.
+    /// Lists all objects that match `message`. If objects change during the dump, it is retried a few
+    /// times. The last attempt is returned even if it may be inconsistent.
+    ///
+    /// # Errors
+    /// If the kernel rejects the request, or the connection is closed.
     pub async fn dump(&self, action: &str, message: Message) -> Result<Vec<Message>, NetError> {
         let _only_dump = self.dumping.lock().await;
         for _ in 1..DUMP_ATTEMPTS {
@@ -65,29 +76,45 @@ impl Netlink {
         Ok(self.request(action, NLM_F_DUMP, message).await?.answers)
     }
 
-    /// Creates an object, which must not exist.
+    /// Creates a new object, such as a device or a route.
+    ///
+    /// # Errors
+    /// `EEXIST` if the object already exists; otherwise the kernel's error.
     pub async fn add(&self, action: &str, message: Message) -> Result<(), NetError> {
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
         self.request(action, flags, message).await.map(drop)
     }
 
-    /// Creates an object, unless it exists.
+    /// Creates an object, or does nothing if it already exists.
+    ///
+    /// # Errors
+    /// If the kernel rejects the request, or the connection is closed.
     pub async fn create(&self, action: &str, message: Message) -> Result<(), NetError> {
         ignore_errno(self.add(action, message).await, libc::EEXIST)
     }
 
     /// Creates an object, or replaces the existing one.
+    ///
+    /// # Errors
+    /// If the kernel rejects the request, or the connection is closed.
     pub async fn replace(&self, action: &str, message: Message) -> Result<(), NetError> {
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
         self.request(action, flags, message).await.map(drop)
     }
 
     /// Changes or removes an existing object.
+    ///
+    /// # Errors
+    /// If the object does not exist, or the kernel rejects the request.
     pub async fn change(&self, action: &str, message: Message) -> Result<(), NetError> {
         self.request(action, NLM_F_ACK, message).await.map(drop)
     }
 
-    /// Returns the routes of one table, or with `RT_TABLE_UNSPEC` of all, for the family of `like`.
+    /// Returns the routes in `table`, or in all tables if it is `RT_TABLE_UNSPEC`. The address `like`
+    /// only selects between IPv4 and IPv6.
+    ///
+    /// # Errors
+    /// If the routes cannot be listed.
     pub async fn routes(&self, like: IpAddr, table: u8) -> Result<Vec<RouteMessage>, NetError> {
         let mut message = RouteMessage::default();
         message.header.address_family = crate::underlay::family(like);
@@ -118,7 +145,7 @@ impl Netlink {
         let socket = move || {
             // A netlink socket belongs to the namespace of the thread that created it.
             let _guard = runtime.enter();
-            // The kernel applies the filters of dump requests only with the strict check.
+            // Enable strict checking, without which the kernel ignores the filters in dump requests.
             rtnetlink::new_connection_with_strict_check()
         };
         let opened = if Netns::current()?.id() == ns.id() {
@@ -139,8 +166,8 @@ impl Netlink {
         })
     }
 
-    /// Keeps a copy of the devices, from which this connection and its clones list them. For a
-    /// process that does so often.
+    /// Enables a cache of the namespace's devices, which this connection and its clones then use to
+    /// list them. This pays off in a process that lists devices often.
     ///
     /// # Errors
     /// If the namespace cannot be entered, or the netlink socket cannot be opened.
@@ -198,7 +225,7 @@ impl Netlink {
     /// two.
     ///
     /// # Errors
-    /// If the kernel refuses.
+    /// If the netlink request fails.
     pub async fn nsid_of(&self, other: &Netns) -> Result<Option<i32>, NetError> {
         let fd = u32::try_from(other.as_fd().as_raw_fd()).unwrap_or_default();
         let mut message = NsidMessage::default();
@@ -227,10 +254,11 @@ mod tests {
     #[ignore = "needs root"]
     async fn concurrent_dumps_are_complete() {
         let nl = new_host().await;
-        // More devices than fit into one datagram, so that replies overlap.
+        // Create more devices than fit in one datagram, so that concurrent dumps overlap.
         for n in 0..60 {
             ip(nl.ns(), &format!("link add b{n} type bridge")).await;
         }
+
         let tasks = (0..8).map(|_| {
             let nl = nl.clone();
             tokio::spawn(async move {
@@ -243,6 +271,7 @@ mod tests {
                 }
             })
         });
+
         for result in join_all(tasks.collect::<Vec<_>>()).await {
             result.unwrap();
         }

@@ -19,10 +19,10 @@ use tokio::sync::oneshot;
 
 use crate::NetError;
 
-/// Root directory of the host, for a daemon that runs in a container.
+/// Path through which a daemon that runs in a container reaches the host's root directory.
 pub const HOST_ROOT: &str = "/proc/1/root";
 
-/// Directories in which `ip netns add` creates names.
+/// Directories in which `ip netns add` creates the files of named namespaces.
 pub const NAME_DIRS: [&str; 2] = ["/run/netns", "/var/run/netns"];
 
 /// Identity of a network namespace: device and inode number of its file.
@@ -37,7 +37,7 @@ pub struct NetnsId {
 /// Socket option that reads [`Netns::cookie`].
 const SO_NETNS_COOKIE: i32 = 71;
 
-/// Handle of a network namespace, which exists at least as long as the handle.
+/// An open network namespace. The kernel keeps the namespace alive while this handle exists.
 #[derive(Clone, Debug)]
 pub struct Netns {
     file: Arc<File>,
@@ -85,8 +85,8 @@ impl Netns {
         Self::from_file(file).map_err(missing)
     }
 
-    /// Opens a namespace file by its path in another process, whose root directory is `root`
-    /// (`/proc/PID/root`).
+    /// Opens a namespace file at `path` as another process sees it. `root` is that process's root
+    /// directory, `/proc/PID/root`.
     ///
     /// # Errors
     /// [`NetError::NoNamespace`] if the file cannot be opened, or is not a network namespace.
@@ -101,10 +101,11 @@ impl Netns {
 
         let inside = match &found {
             Some(file) => format!("/proc/self/fd/{}", file.as_raw_fd()).into(),
-            // `openat2` refuses the links in /proc/PID/ns.
+            // `openat2` refuses to follow the magic links in /proc/PID/ns, so fall back to
+            // joining the paths.
             None => root.join(path.trim_start_matches('/')),
         };
-        // Without access to the process, the same path in this mount namespace may still work.
+        // If the process's root is inaccessible, try the same path in our own mount namespace.
         Self::open(&inside).or_else(|_| Self::open(Path::new(path)))
     }
 
@@ -119,7 +120,7 @@ impl Netns {
     /// Returns the namespace of a socket.
     ///
     /// # Errors
-    /// If the descriptor is not a socket, or the caller lacks `CAP_NET_ADMIN` in its namespace.
+    /// If the descriptor is not a socket, or the caller does not have `CAP_NET_ADMIN` in its namespace.
     pub fn of_socket(socket: &impl AsRawFd) -> Result<Self, NetError> {
         let failed = |error| NetError::kernel("find the network namespace of a socket", error);
         // SAFETY: the request takes no argument, and the descriptor is open for the whole call.
@@ -184,13 +185,14 @@ impl Netns {
         thread::Builder::new()
             .name("netns".to_owned())
             .spawn(move || {
-                // `setns` requires CAP_SYS_ADMIN even for the current namespace.
+                // Skip `setns` if the thread is already in the right namespace, because the call
+                // would still require CAP_SYS_ADMIN.
                 let entered = match Self::current() {
                     Ok(own) if own.id == id => Ok(()),
                     _ => setns(file.as_fd(), CloneFlags::CLONE_NEWNET),
                 };
                 let value = entered.map(|()| work());
-                // The receiver is closed if the caller was cancelled.
+                // Sending fails only if the caller was cancelled and no longer needs the result.
                 let _ = done.send(value);
             })
             .map_err(|e| NetError::kernel("start a thread for a network namespace", e))?;
@@ -209,7 +211,7 @@ impl Netns {
     /// Runs a future inside the namespace, with a separate runtime on a new thread.
     ///
     /// # Errors
-    /// As [`Self::run`], and if the runtime cannot start.
+    /// If the runtime cannot start, or for the same reasons as [`Self::run`].
     pub async fn run_future<T, F, Fut>(&self, make: F) -> Result<T, NetError>
     where
         F: FnOnce() -> Fut + Send + 'static,
@@ -225,7 +227,11 @@ impl Netns {
         .await
     }
 
-    /// Like [`Self::run`], for work that can fail. The error names `action`.
+    /// Like [`Self::run`], but for work that can fail with an I/O error.
+    ///
+    /// # Errors
+    /// If the namespace cannot be entered, or `work` fails. In the second case, the message reads
+    /// "cannot `action`: …".
     pub async fn try_run<T: Send + 'static>(
         &self,
         action: &str,
@@ -236,8 +242,8 @@ impl Netns {
             .map_err(|e| NetError::kernel(action, e))
     }
 
-    /// Returns a number that no other namespace has had since the boot, unlike the inode number; 0
-    /// before Linux 5.14.
+    /// Returns the namespace's cookie, an identifier that is never reused until the next boot (inode
+    /// numbers are). Returns 0 before Linux 5.14, which has no cookies.
     ///
     /// # Errors
     /// If the namespace cannot be entered.
@@ -270,6 +276,9 @@ impl Netns {
 
     /// Writes kernel settings, given as paths below `/proc/sys/`. Missing files are ignored: IPv6
     /// may be disabled, and the settings depend on the kernel version.
+    ///
+    /// # Errors
+    /// If the namespace cannot be entered, or an existing setting cannot be written.
     pub async fn sysctl(&self, settings: Vec<(String, &'static str)>) -> Result<(), NetError> {
         self.run(move || {
             for (path, value) in settings {
@@ -292,14 +301,15 @@ impl AsFd for Netns {
     }
 }
 
-/// Returns the file that names the network namespace of a process.
+/// Returns the path of the file under `/proc` that refers to a process's network namespace.
 #[must_use]
 pub fn path_of_pid(pid: u32) -> String {
     format!("/proc/{}/ns/net", live_thread(pid))
 }
 
-/// Returns the directory below `/proc` that describes a process. A process can end its first thread
-/// and go on, and the kernel then shows its namespaces and cgroups only for the other threads.
+/// Returns the directory, relative to `/proc`, of a running thread of the process. This is usually
+/// just the PID. But a process can outlive its main thread, and the kernel then shows its
+/// namespaces and cgroups only under the remaining threads.
 #[must_use]
 pub fn live_thread(pid: u32) -> String {
     let first = pid.to_string();
@@ -331,12 +341,14 @@ mod tests {
     async fn run_does_not_change_the_namespace_of_the_caller() {
         let ns = new_netns();
         let before = Netns::current().unwrap().id();
+
         let inside = ns.run(|| Netns::current().unwrap().id()).await.unwrap();
         let future = ns
             .run_future(|| async { Netns::current().unwrap().id() })
             .await
             .unwrap();
         let socket = ns.run(|| std::net::UdpSocket::bind("0.0.0.0:0").unwrap());
+
         assert_eq!(
             Netns::of_socket(&socket.await.unwrap()).unwrap().id(),
             ns.id()
@@ -353,6 +365,7 @@ mod tests {
             let error = Netns::open(Path::new(path)).unwrap_err().to_string();
             assert!(error.contains(path), "{error}");
         }
+
         for name in ["", "..", "a/b"] {
             assert!(Netns::named(name).is_err());
         }

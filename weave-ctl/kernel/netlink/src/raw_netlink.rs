@@ -8,11 +8,11 @@ use netlink_sys::Socket;
 
 /// Size of `struct nlmsghdr`, in bytes: length, type, flags, sequence number, port.
 pub const HEADER_LEN: usize = 16;
-/// Bits of an attribute's type that are not flags.
+/// Mask that removes the flag bits from an attribute's type.
 const TYPE_MASK: u16 = 0x3fff;
 
-/// Encodes a request to the kernel. `NLM_F_REQUEST` is added to `flags`; the replies repeat
-/// `sequence`.
+/// Encodes a request to the kernel, adding `NLM_F_REQUEST` to `flags`. The kernel copies `sequence`
+/// into its replies.
 #[must_use]
 pub fn request(kind: u16, flags: u16, sequence: u32, body: &[u8]) -> Vec<u8> {
     let length = (HEADER_LEN + body.len()) as u32;
@@ -30,12 +30,13 @@ pub fn request(kind: u16, flags: u16, sequence: u32, body: &[u8]) -> Vec<u8> {
 /// Message from the kernel.
 #[derive(Debug, PartialEq, Eq)]
 pub struct KernelMessage<'a> {
+    /// Message type, from the `nlmsg_type` field of the header.
     pub kind: u16,
     /// Sequence number of the request that the message answers.
     pub(crate) sequence: u32,
     /// Bytes after the netlink header.
     pub body: &'a [u8],
-    /// Header and body.
+    /// The complete message, including its header.
     pub whole: &'a [u8],
 }
 
@@ -55,8 +56,11 @@ impl KernelMessage<'_> {
     }
 }
 
-/// Sends a request that ends with an acknowledgement or is a dump, and passes each other reply to
-/// `read`.
+/// Sends a request and passes each reply to `read`, until an acknowledgement or the end of a dump
+/// arrives. The request must therefore set `NLM_F_ACK` or `NLM_F_DUMP`.
+///
+/// # Errors
+/// If sending or receiving fails, or the kernel replies with an error.
 pub fn exchange(
     socket: &Socket,
     request: &[u8],
@@ -75,7 +79,10 @@ pub fn exchange(
     }
 }
 
-/// Treats one error number as success.
+/// Treats the OS error `errno` as success.
+///
+/// # Errors
+/// Returns any other error in `result` unchanged.
 pub fn ignore_errno<T>(result: io::Result<T>, errno: i32) -> io::Result<()> {
     match result {
         Err(error) if error.raw_os_error() != Some(errno) => Err(error),
@@ -84,6 +91,9 @@ pub fn ignore_errno<T>(result: io::Result<T>, errno: i32) -> io::Result<()> {
 }
 
 /// Returns a non-blocking socket that receives the notifications of these multicast groups.
+///
+/// # Errors
+/// If the socket cannot be opened, or cannot join one of the groups.
 pub fn subscribe(protocol: isize, groups: &[u32]) -> io::Result<Socket> {
     let mut socket = Socket::new(protocol)?;
     socket.set_non_blocking(true)?;
@@ -156,10 +166,12 @@ mod tests {
         let first = request(20, 0, 7, b"abcde");
         let last = request(NLMSG_ERROR, 0, 8, &(-libc::EPERM).to_ne_bytes());
         let datagram = [&first[..], &[0; 3], &last].concat();
+
         let found: Vec<KernelMessage<'_>> = messages(&datagram).collect();
         let [data, error] = &found[..] else {
             panic!("{found:?}")
         };
+
         assert_eq!(
             (data.kind, data.sequence, data.body),
             (20, 7, &b"abcde"[..])
@@ -169,6 +181,7 @@ mod tests {
             error.result().unwrap().unwrap_err().raw_os_error(),
             Some(libc::EPERM)
         );
+
         assert_eq!(
             messages(&datagram[..datagram.len() - 1]).count(),
             1,

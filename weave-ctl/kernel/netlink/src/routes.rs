@@ -1,5 +1,9 @@
-//! Adds and checks routes in a container, including source-based routing for interfaces that share
-//! a subnet.
+//! Adds and lists routes, mostly inside containers.
+//!
+//! A `Route` is a destination with an optional gateway. If two interfaces of a container share a
+//! subnet, `add_by_source` sets up source-based routing so that each packet leaves through the
+//! interface that has its source address. On the host, `reserve_subnet` adds a route that stops
+//! Docker from using a subnet.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -15,12 +19,13 @@ use weave_types::address::IpNetwork;
 use crate::link::Link;
 use crate::{NetError, Netlink, Netns, underlay};
 
-/// Base number of the per-interface routing tables, to which the index of the interface is added.
+/// An interface's own routing table has this number plus the index of the interface.
 const FIRST_TABLE: u32 = 0x7765_0000;
-/// Priority of the rules that select these tables: before the main table, which has 32766.
+/// Priority of the rules that select the per-interface tables. It is below the main table's 32766,
+/// so these rules are evaluated first.
 const RULE_PRIORITY: u32 = 0x7765;
 
-/// Route through an interface of weave.
+/// A route through one of weave's interfaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
     /// Destination network and its prefix length.
@@ -30,7 +35,7 @@ pub struct Route {
 }
 
 impl Route {
-    /// Route of all IPv4 multicast.
+    /// The route that covers all IPv4 multicast addresses, 224.0.0.0/4.
     pub const MULTICAST: Self = Self {
         destination: (IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 4),
         gateway: None,
@@ -57,9 +62,10 @@ async fn default_routes(nl: &Netlink) -> Result<Vec<RouteMessage>, NetError> {
     Ok(routes)
 }
 
-/// Keeps Docker from choosing a subnet for a new bridge, as it avoids those that overlap a direct
-/// route. The route leads through the interface with this index, and only to the subnet's network
-/// address, so the host loses no destination. Idempotent.
+/// Stops Docker from choosing `subnet` for a new bridge. Idempotent.
+///
+/// Docker avoids subnets that overlap an on-link route, so this adds one through the interface with
+/// this index. The route covers only the subnet's network address, so it diverts no real traffic.
 ///
 /// # Errors
 /// If the interface is down or gone.
@@ -72,7 +78,7 @@ pub async fn reserve_subnet(nl: &Netlink, index: u32, subnet: IpNetwork) -> Resu
 /// Undoes [`reserve_subnet`]. Idempotent.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// If the kernel rejects the request.
 pub async fn release_subnet(nl: &Netlink, index: u32, subnet: IpNetwork) -> Result<(), NetError> {
     let route = direct(index, subnet.network().into());
     let deleted = nl
@@ -81,7 +87,8 @@ pub async fn release_subnet(nl: &Netlink, index: u32, subnet: IpNetwork) -> Resu
     crate::link::ignore_errno(deleted, libc::ESRCH)
 }
 
-/// Returns a route of the main table without a gateway, through the interface with this index.
+/// Builds an on-link route (one without a gateway) for the main table, through the interface with
+/// this index.
 pub fn direct(index: u32, to: IpNetwork) -> RouteMessage {
     let mut route = RouteMessage::default();
     route.header.address_family = underlay::family(to.ip());
@@ -99,13 +106,19 @@ pub fn direct(index: u32, to: IpNetwork) -> RouteMessage {
 }
 
 /// Adds a route through an interface. An existing route is not an error.
+///
+/// # Errors
+/// If the route is invalid, or the kernel rejects it, for example because the interface is down.
 pub async fn add(nl: &Netlink, link: &Link, route: Route) -> Result<(), NetError> {
     add_to_table(nl, link, route, RouteHeader::RT_TABLE_MAIN.into()).await
 }
 
-/// Makes packets from the addresses of `link` leave through it if another interface is in the same
-/// subnet. The kernel would send them through the older interface, whose source validation drops
-/// them.
+/// Sets up source-based routing for each of `addresses` whose subnet is also on another interface,
+/// so that packets from that address leave through `link`. Otherwise the kernel would send them
+/// through the older interface, where weave would drop them as spoofed.
+///
+/// # Errors
+/// If the namespace's addresses cannot be listed, or a route or rule cannot be added.
 pub async fn add_by_source(
     nl: &Netlink,
     link: &Link,
@@ -150,11 +163,12 @@ pub async fn add_by_source(
     Ok(())
 }
 
-/// Returns the routes of all tables of a namespace, direct ones first. With `interface`, only those
-/// that were added through the interface with this index.
+/// Returns the routes in all tables of a namespace, with those that have no gateway first. If
+/// `interface` is given, returns only the routes that were explicitly added through the interface
+/// with that index.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// If the namespace cannot be entered, or its routes cannot be listed.
 pub async fn list(ns: &Netns, interface: Option<u32>) -> Result<Vec<Route>, NetError> {
     let nl = Netlink::open(ns).await?;
 
@@ -174,7 +188,8 @@ pub async fn list(ns: &Netns, interface: Option<u32>) -> Result<Vec<Route>, NetE
     Ok(routes)
 }
 
-/// Converts a route of the kernel. `default` is the unspecified address of its family.
+/// Parses the kernel's description of a route. `default` is the destination to use if the message
+/// has none: `0.0.0.0` or `::`, depending on the address family.
 fn parse_route(message: &RouteMessage, default: IpAddr) -> Route {
     let mut route = Route {
         destination: (default, message.header.destination_prefix_length),

@@ -1,5 +1,5 @@
-//! Test helpers: creates network namespaces and inspects them with `ip`, independently of this
-//! crate. The crates above it use `weave-net-testkit`, which depends on this one.
+//! Test helpers that create network namespaces and inspect them with `ip`, independently of the
+//! code under test. Other crates use `weave-net-testkit` instead, but that depends on this crate.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use serde_json::Value;

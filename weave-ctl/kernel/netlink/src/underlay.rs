@@ -1,8 +1,8 @@
-//! Route lookup for the underlay: device, source address, MTU and next hop of packets to another
-//! host.
+//! Looks up routes in the underlay, the host network that carries weave's tunnels. A route gives
+//! the device, source address, MTU and next hop of packets to another host.
 //!
-//! A lookup takes the properties of a flow, asks the kernel through netlink, and returns the
-//! resulting path. The module also reads and resolves the entries of the neighbour table, which
+//! A lookup takes an `UnderlayFlow`, asks the kernel through netlink, and returns an
+//! `UnderlayPath`. The module also reads and resolves the entries of the neighbour table, which
 //! give the next hop's Ethernet address.
 
 use std::collections::BTreeSet;
@@ -36,9 +36,9 @@ pub struct UnderlayPath {
     /// Source address.
     pub source: IpAddr,
     /// Maximum size of an IP packet, in bytes: the minimum of the device's MTU and the route's MTU.
-    /// What the kernel has learnt from ICMP errors does not count, because anyone can forge them.
+    /// A path MTU that the kernel learnt from ICMP errors is ignored, because anyone can forge those.
     pub mtu: u32,
-    /// Whether the address belongs to this host.
+    /// Whether the destination is one of this host's own addresses.
     pub local: bool,
 }
 
@@ -62,12 +62,12 @@ pub struct Neighbour {
 /// Lowest UDP source port of VXLAN packets.
 pub const FIRST_SOURCE_PORT: u16 = 0x8000;
 
-/// Properties of packets by which the kernel's rules select their route.
+/// The properties of a packet that the kernel's routing rules can use to select a route.
 #[derive(Clone, Copy, Debug)]
 pub struct UnderlayFlow {
     /// Destination address.
     pub remote: IpAddr,
-    /// Source address; `None` for that of the route.
+    /// Source address; `None` lets the kernel choose it from the route.
     pub local: Option<IpAddr>,
     /// Index of the interface, if the remote address is link-local.
     pub zone: Option<u32>,
@@ -80,7 +80,7 @@ pub struct UnderlayFlow {
 }
 
 impl UnderlayFlow {
-    /// Returns the flow of which only the destination is known.
+    /// Creates a flow to `remote` that leaves all other properties unspecified.
     #[must_use]
     pub fn to(remote: IpAddr) -> Self {
         Self {
@@ -102,7 +102,7 @@ pub async fn path_to(nl: &Netlink, remote: impl Into<IpAddr>) -> Result<Underlay
     path_of(nl, UnderlayFlow::to(remote.into())).await
 }
 
-/// Looks up the route that the kernel gives a flow.
+/// Looks up the route that the kernel would use for the packets of a flow.
 ///
 /// # Errors
 /// If there is no route with a device and a source address, or a netlink request fails.
@@ -163,8 +163,8 @@ pub fn mtu(route: &RouteMessage) -> Option<u32> {
         })
 }
 
-/// Returns whether the MTU of a route comes from an ICMP error. Such an MTU expires, and a
-/// configured one does not.
+/// Returns whether the kernel learnt the route's MTU from an ICMP error. A learnt MTU is
+/// recognisable by its expiry time, which a configured MTU does not have.
 fn is_learnt(route: &RouteMessage) -> bool {
     route
         .attributes
@@ -172,11 +172,11 @@ fn is_learnt(route: &RouteMessage) -> bool {
         .any(|attribute| matches!(attribute, RouteAttribute::CacheInfo(info) if info.expires != 0))
 }
 
-/// Makes the kernel forget the MTU that it has learnt for a flow, if that is less than `bytes`.
-/// Returns that MTU.
+/// Makes the kernel forget the path MTU that it learnt for a flow from ICMP errors, if that MTU is
+/// less than `bytes`. Returns the forgotten MTU, or `None` if nothing was changed.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// If the route cannot be looked up, or the learnt MTU cannot be removed.
 pub async fn forget_mtu_below(
     nl: &Netlink,
     flow: UnderlayFlow,
@@ -190,8 +190,8 @@ pub async fn forget_mtu_below(
     };
 
     if flow.remote.is_ipv4() {
-        // IPv4 can only forget all that it has learnt. Other paths learn their MTU again from the
-        // next large packet.
+        // IPv4 cannot forget the MTU of a single path, so flush the whole route cache. The other paths
+        // learn their MTU again from the next large packet.
         nl.ns()
             .sysctl(vec![("net/ipv4/route/flush".to_owned(), "1")])
             .await?;
@@ -207,17 +207,17 @@ pub async fn forget_mtu_below(
     Ok(Some(mtu))
 }
 
-/// Returns whether the kernel accepts packets to this address as its own.
+/// Returns whether the kernel delivers packets for this address to the host itself.
 pub async fn is_local(nl: &Netlink, address: IpAddr) -> bool {
     let route = look_up(nl, "find a route", UnderlayFlow::to(address)).await;
     matches!(route, Ok(Some(route)) if route.header.kind == RouteType::Local)
 }
 
-/// Returns whether packets to an address stay on this host: the kernel accepts them as its own, or
-/// they leave by one of the bridges with these names.
+/// Returns whether packets to an address stay on this host, either because the address is local or
+/// because it is directly reachable through one of the named `bridges`.
 ///
 /// # Errors
-/// If the kernel does not tell.
+/// If the route or its device cannot be looked up.
 pub async fn stays_on_host(
     nl: &Netlink,
     address: IpAddr,
@@ -242,12 +242,14 @@ pub async fn stays_on_host(
     Ok(device.is_some_and(|device| bridges.contains(device.name.as_str())))
 }
 
+/// Asks the kernel which route it would use for a flow, like `ip route get`.
 async fn look_up(
     nl: &Netlink,
     action: &str,
     flow: UnderlayFlow,
 ) -> Result<Option<RouteMessage>, NetError> {
-    /// `RTA_IP_PROTO`, `RTA_SPORT` and `RTA_DPORT` (Linux 4.17).
+    /// Attribute types for the protocol and ports of a flow: `RTA_IP_PROTO`, `RTA_SPORT` and
+    /// `RTA_DPORT` (since Linux 4.17).
     const UDP_ATTRIBUTES: [u16; 3] = [27, 28, 29];
 
     let UnderlayFlow { remote, zone, .. } = flow;
@@ -310,8 +312,8 @@ pub async fn neighbour(
     }))
 }
 
-/// Starts the resolution of a neighbour in the kernel. The kernel reports the result in a
-/// notification.
+/// Asks the kernel to resolve a neighbour's MAC address, without waiting for the result. The kernel
+/// reports the result later, in a netlink notification.
 ///
 /// # Errors
 /// If the kernel refuses the request, for example because the device is gone.
@@ -328,13 +330,13 @@ pub async fn solicit(nl: &Netlink, oif: u32, address: IpAddr) -> Result<(), NetE
     }
 }
 
-/// Returns the addresses in the namespace, except link-local IPv6 ones, with the index of their
-/// device.
+/// Returns each address in the namespace, paired with the index of its device. Link-local IPv6
+/// addresses are left out.
 ///
 /// # Errors
-/// If the kernel does not list the addresses.
+/// If the addresses cannot be listed.
 pub async fn addresses(nl: &Netlink) -> Result<BTreeSet<(u32, IpAddr)>, NetError> {
-    // `Unspec` lists IPv4 and IPv6.
+    // The default address family, `Unspec`, requests both IPv4 and IPv6 addresses.
     let request = Message::GetAddress(AddressMessage::default());
     let answers = nl.dump("list addresses", request).await?;
 
@@ -348,7 +350,7 @@ pub async fn addresses(nl: &Netlink) -> Result<BTreeSet<(u32, IpAddr)>, NetError
         .collect())
 }
 
-/// Returns the address in a kernel message.
+/// Extracts the device's own IP address from a netlink address message.
 pub fn address(message: &AddressMessage) -> Option<IpAddr> {
     let local = message
         .attributes
@@ -365,10 +367,11 @@ pub fn address(message: &AddressMessage) -> Option<IpAddr> {
             _ => None,
         });
 
-    // On point-to-point devices, `Address` is that of the other end.
+    // Prefer `Local`, because on a point-to-point device `Address` is the address of the peer.
     local.or(other)
 }
 
+/// Converts an address in a route attribute to an IP address; `None` for other kinds, such as MPLS.
 pub fn ip(address: &RouteAddress) -> Option<IpAddr> {
     match address {
         RouteAddress::Inet(ip) => Some(IpAddr::V4(*ip)),
@@ -377,6 +380,7 @@ pub fn ip(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
+/// Returns the netlink address family of an IP address.
 pub fn family(address: IpAddr) -> AddressFamily {
     match address {
         IpAddr::V4(_) => AddressFamily::Inet,
@@ -436,6 +440,7 @@ mod tests {
         ] {
             ip(nl.ns(), command).await;
         }
+
         let direct = path_to(&nl, Ipv4Addr::new(192, 168, 7, 9)).await.unwrap();
         assert_eq!(direct.device, "eth0");
         assert_eq!(direct.mac, Some([2, 0, 0, 0, 0, 1]));
@@ -462,6 +467,7 @@ mod tests {
                 usable: true
             })
         );
+
         let unknown = IpAddr::from([192, 168, 7, 77]);
         assert_eq!(neighbour(&nl, direct.oif, unknown).await.unwrap(), None);
         for _ in 0..2 {
@@ -486,19 +492,23 @@ mod tests {
         ] {
             ip(nl.ns(), command).await;
         }
+
         let [own, remote, gateway] = ["2001:db8::2", "2001:db8:1::9", "2001:db8::1"]
             .map(|text| text.parse::<IpAddr>().unwrap());
+
         let routed = path_to(&nl, remote).await.unwrap();
         assert_eq!(
             (routed.next_hop(remote), routed.source, routed.mtu),
             (gateway, own, 1300)
         );
+
         let known = neighbour(&nl, routed.oif, gateway).await.unwrap().unwrap();
         assert_eq!(
             (known.mac, known.usable),
             (Some([2, 0, 0, 0, 0, 0x99]), true)
         );
         assert!(path_to(&nl, own).await.unwrap().local);
+
         let found = addresses(&nl).await.unwrap();
         let wanted = [IpAddr::from([192, 168, 7, 2]), own].map(|address| (routed.oif, address));
         assert_eq!(found, BTreeSet::from(wanted));

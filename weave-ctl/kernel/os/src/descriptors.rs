@@ -1,4 +1,4 @@
-//! Operations on file descriptors that need `unsafe`, for the crates that forbid it.
+//! Safe wrappers for operations on file descriptors, so that other crates can forbid `unsafe`.
 
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd, RawFd};
@@ -6,7 +6,7 @@ use std::os::fd::{BorrowedFd, OwnedFd, RawFd};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// Registers a descriptor with the tokio runtime, which then tells when it is readable.
+/// Registers a descriptor with the tokio runtime, so that a task can wait for it to be readable.
 ///
 /// # Errors
 /// If the kernel refuses to watch it.
@@ -15,12 +15,12 @@ pub fn watch_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     Ok(unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }?)
 }
 
-/// Returns the number, the name and a duplicate of each socket that a service manager has passed to
-/// this process. The originals stay open, as a daemon that restarts within the process needs them
-/// again.
+/// Returns the sockets that a service manager such as systemd has passed to this process. Each
+/// entry has the original descriptor number, the socket's name and a duplicate of the descriptor.
+/// The originals stay open, because the daemon needs them again if it restarts within this process.
 ///
 /// # Errors
-/// If the service manager's variables are invalid, or no descriptor is left.
+/// If the service manager's environment variables are invalid, or a descriptor cannot be duplicated.
 pub fn passed_sockets() -> io::Result<Vec<(RawFd, String, OwnedFd)>> {
     let mut sockets = Vec::new();
     for (number, name) in sd_notify::listen_fds_with_names()? {

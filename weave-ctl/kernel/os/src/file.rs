@@ -5,16 +5,16 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::{fs, io};
 
-/// Reads a file in JSON; `None` if it is missing or damaged.
+/// Reads and parses a JSON file. Returns `None` if the file is missing, unreadable or invalid.
 #[must_use]
 pub fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
     serde_json::from_slice(&fs::read(path).ok()?).ok()
 }
 
-/// Reads a file in JSON; `None` if it is missing.
+/// Reads and parses a JSON file. Returns `None` if the file is missing.
 ///
 /// # Errors
-/// If the file cannot be read, or is damaged.
+/// If the file cannot be read, or cannot be parsed.
 pub fn read_json_if_present<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     match fs::read(path) {
         Ok(content) => Ok(Some(serde_json::from_slice(&content)?)),
@@ -64,8 +64,8 @@ fn directory_of(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new("/"))
 }
 
-/// Like [`replace`], for a file that must survive a power failure. It gets the permissions `mode`,
-/// whatever the umask.
+/// Like [`replace`], but flushes the file to disk so that it survives a power failure. The file's
+/// permissions are set to `mode`, regardless of the umask.
 ///
 /// # Errors
 /// Fails if the file cannot be written; the old file then remains.

@@ -1,7 +1,7 @@
 //! Read leases (fcntl(2)), which make another process wait when it opens a file for writing.
 //!
-//! The kernel lets that process go on when the holder ends, or after `fs.lease-break-time`,
-//! normally 45 s.
+//! The kernel unblocks the waiting process when the lease is released or its owner exits, and at
+//! the latest after `fs.lease-break-time`, normally 45 s.
 
 use std::fs::File;
 use std::io;
@@ -12,7 +12,7 @@ use std::path::Path;
 /// `F_SETSIG` of `asm-generic/fcntl.h`.
 const SET_SIGNAL: i32 = 10;
 
-/// Lease that lasts until it is dropped.
+/// A read lease on a file. Dropping it releases the lease.
 #[derive(Debug)]
 pub struct FileLease(File);
 
@@ -29,13 +29,14 @@ impl FileLease {
             .open(path)?;
         let lease = Self(file);
 
-        // The default signal, SIGIO, would end this process. SIGURG is ignored.
+        // The kernel signals us when a writer opens the file. The default signal, SIGIO, would
+        // terminate this process, so switch to SIGURG, which is ignored by default.
         lease.control(SET_SIGNAL, libc::SIGURG)?;
         lease.control(libc::F_SETLEASE, libc::F_RDLCK)?;
         Ok(lease)
     }
 
-    /// Returns whether a writer has arrived.
+    /// Returns whether another process has tried to open the file for writing since it was leased.
     #[must_use]
     pub fn has_writer(&self) -> bool {
         !matches!(self.control(libc::F_GETLEASE, 0), Ok(libc::F_RDLCK))
@@ -50,7 +51,8 @@ impl FileLease {
 
 impl Drop for FileLease {
     fn drop(&mut self) {
-        // A child process shares the file until it runs its program.
+        // Release the lease explicitly. Closing the file is not enough, because a forked child shares
+        // the descriptor until it calls `exec`.
         let _ = self.control(libc::F_SETLEASE, libc::F_UNLCK);
     }
 }

@@ -1,5 +1,5 @@
-//! Small additions to the standard library's access to the operating system. Nothing here knows
-//! about networks or containers.
+//! Small operating system helpers that the standard library does not provide. They are independent
+//! of weave's networks and containers.
 //!
 //! [`file`](mod@file) replaces state files atomically, [`trusted_path`] checks who can change a
 //! file, and [`unix_socket`] creates sockets that are never open to the wrong users.

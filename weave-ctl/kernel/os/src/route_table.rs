@@ -3,7 +3,7 @@
 use weave_types::address::Cidr;
 use weave_types::routes::Route;
 
-/// Returns the routes in the network namespace of the calling thread.
+/// Returns the routes in the network namespace of the calling thread, except default routes.
 ///
 /// # Errors
 /// If `/proc` cannot be read.
@@ -15,18 +15,22 @@ pub fn read() -> std::io::Result<Vec<Route>> {
         .collect())
 }
 
+/// Parses one line of the table. Returns `None` for the header line and for default routes.
 fn parse(line: &str) -> Option<Route> {
     let fields: Vec<_> = line.split_whitespace().collect();
-    let number = |position: usize| u32::from_str_radix(fields.get(position)?, 16).ok();
 
     let route = Route {
         destination: Cidr {
-            addr: u32::from_be(number(1)?),
-            prefix_len: number(7)?.count_ones().try_into().ok()?,
+            addr: u32::from_be(hex_field(&fields, 1)?),
+            prefix_len: hex_field(&fields, 7)?.count_ones().try_into().ok()?,
         },
         device: (*fields.first()?).to_owned(),
-        is_on_link: number(2)? == 0,
+        is_on_link: hex_field(&fields, 2)? == 0,
     };
 
     (route.destination.prefix_len > 0).then_some(route)
+}
+
+fn hex_field(fields: &[&str], position: usize) -> Option<u32> {
+    u32::from_str_radix(fields.get(position)?, 16).ok()
 }

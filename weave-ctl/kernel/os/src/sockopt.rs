@@ -24,7 +24,8 @@ pub fn set(socket: &impl AsRawFd, level: i32, option: i32, value: i32) -> io::Re
 /// Returns the error of `getsockopt`.
 pub fn get(socket: &impl AsRawFd, level: i32, option: i32, value: &mut [u8]) -> io::Result<usize> {
     let fd = socket.as_raw_fd();
-    // Zero the buffer, because some options also read from it, and must not find a pointer there.
+    // Some options also read from the buffer. Zero it, so that the kernel cannot mistake leftover
+    // bytes for a pointer.
     value.fill(0);
     let mut length = libc::socklen_t::try_from(value.len()).map_err(io::Error::other)?;
 
@@ -43,7 +44,7 @@ pub fn get(socket: &impl AsRawFd, level: i32, option: i32, value: &mut [u8]) -> 
     }
 }
 
-/// Returns the 32-bit field at an offset of a connection's `struct tcp_info`, in bytes.
+/// Reads the 32-bit field that starts `offset` bytes into a connection's `struct tcp_info`.
 ///
 /// # Errors
 /// Returns the error of `getsockopt`, or `Unsupported` if the kernel doesn't report the field.
@@ -85,12 +86,12 @@ pub fn set_df(socket: &impl AsRawFd, local: IpAddr, df: bool) -> io::Result<()> 
     set(socket, libc::IPPROTO_IPV6, libc::IPV6_DONTFRAG, df.into())
 }
 
-/// Sends packets without UDP checksum. `local` is an address of the socket's family.
+/// Makes a UDP socket send its packets without a checksum. `local` selects the address family.
 ///
 /// # Errors
 /// Returns the error of `setsockopt`.
 pub fn omit_checksum(socket: &impl AsRawFd, local: IpAddr) -> io::Result<()> {
-    /// From `linux/udp.h`.
+    /// Socket option that turns off the checksum of UDP over IPv6, from `linux/udp.h`.
     const UDP_NO_CHECK6_TX: i32 = 101;
     if local.is_ipv4() {
         set(socket, libc::SOL_SOCKET, libc::SO_NO_CHECK, 1)

@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 
 use weave_types::paths::absolute;
 
-/// Checks that only root can change what `path` leads to.
+/// Checks that only root can modify the file at `path`, or redirect the path to another file.
 ///
 /// # Errors
-/// If the path leads nowhere. [`ErrorKind::PermissionDenied`] names the part that another user can change.
+/// If the path does not exist, or [`ErrorKind::PermissionDenied`] if another user can change a
+/// component of the path. The message names that component.
 pub fn check_trusted(path: &Path) -> io::Result<()> {
     // Fail early on a loop of symbolic links, which `find_untrusted` would follow endlessly.
     path.metadata()?;
@@ -26,7 +27,8 @@ pub fn check_trusted(path: &Path) -> io::Result<()> {
     Err(io::Error::new(ErrorKind::PermissionDenied, why))
 }
 
-/// Returns a file, directory or symbolic link through which a user other than root can change what `path` leads to. The path must be absolute.
+/// Returns the first file, directory or symbolic link along `path` that a user other than root can
+/// change, or `None` if there is none. The path must be absolute.
 ///
 /// # Errors
 /// If a part of the path cannot be read.
@@ -40,8 +42,8 @@ pub fn find_untrusted(path: &Path) -> io::Result<Option<PathBuf>> {
         }
 
         if metadata.is_symlink() {
-            // `components` strips a trailing slash, which would make the kernel follow a further
-            // link without its being checked.
+            // Strip any trailing slash from the target with `components`. If the target is itself a
+            // link, the slash would make the kernel follow it before we could check it.
             let target = part.with_file_name(part.read_link()?);
             if let Some(untrusted) = find_untrusted(target.components().as_path())? {
                 return Ok(Some(untrusted));
@@ -52,6 +54,7 @@ pub fn find_untrusted(path: &Path) -> io::Result<Option<PathBuf>> {
     Ok(None)
 }
 
+/// Returns whether only root can change the file, directory or link with this metadata.
 fn is_protected(metadata: &Metadata) -> bool {
     let mode = metadata.mode();
     let others_can_write = mode & 0o002 != 0 || (metadata.gid() != 0 && mode & 0o020 != 0);

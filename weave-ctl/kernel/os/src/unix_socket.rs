@@ -1,5 +1,5 @@
-//! Listening Unix sockets, made so that no client can connect before the file has its owner and
-//! mode.
+//! Creates listening Unix sockets. The owner and mode of the socket file are set before listening
+//! starts, so an unauthorised client never has a chance to connect.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -9,13 +9,15 @@ use std::path::Path;
 
 use socket2::{Domain, SockAddr, Socket, Type};
 
-/// Connections that the kernel queues until they are accepted.
+/// Maximum number of connections that the kernel queues while they wait to be accepted.
 const BACKLOG: i32 = 1024;
 
 /// Owner and mode of a socket file. `None` keeps the user or group of this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SocketAccess {
+    /// ID of the user who owns the socket file.
     pub user: Option<u32>,
+    /// ID of the group that owns the socket file.
     pub group: Option<u32>,
     /// Permission bits, e.g. `0o660`.
     pub mode: u32,

@@ -1,7 +1,8 @@
 //! Detects processes that were killed but have not exited completely.
 //!
-//! The kernel closes the files of a dying process one by one: locks may be free while ports and the
-//! database are still in use. A new daemon has to wait until the old process is gone.
+//! The kernel closes the files of a dying process one by one, so an old daemon's lock may be free
+//! while its ports and database are still in use. A new daemon therefore has to wait until the old
+//! process is gone.
 
 use std::fs;
 use std::path::Path;
@@ -11,8 +12,8 @@ const PF_EXITING: u64 = 0x4;
 /// Bit of SIGKILL in the masks of pending signals in `/proc/PID/status`.
 const SIGKILL_BIT: u64 = 1 << (libc::SIGKILL - 1);
 
-/// Returns whether the process was killed or is exiting. A zombie without other threads counts as
-/// gone.
+/// Returns whether the process was killed or is exiting, but has not finished yet. A zombie with no
+/// remaining threads has finished, so the result for it is false.
 #[must_use]
 pub fn is_exiting(pid: i32) -> bool {
     is_exiting_in(Path::new("/proc"), pid)
@@ -51,8 +52,8 @@ impl ThreadState {
         let status = fs::read_to_string(directory.join("status")).ok()?;
         let stat = fs::read_to_string(directory.join("stat")).ok()?;
 
-        // The process name may contain brackets. Fields after the last one: state, ppid, pgrp,
-        // session, tty_nr, tpgid, flags.
+        // The process name is in parentheses and may itself contain some, so split at the last `)`. The
+        // fields after it are state, ppid, pgrp, session, tty_nr, tpgid and flags.
         let flags = stat.rsplit(')').next()?.split_whitespace().nth(6);
 
         Some(Self {
@@ -90,18 +91,21 @@ mod tests {
     fn a_zombie_counts_as_gone() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let pid = i32::try_from(child.id()).unwrap();
+
         child.kill().unwrap();
         while ThreadState::read(Path::new(&format!("/proc/{pid}")))
             .is_some_and(|task| !task.is_zombie)
         {
             std::thread::yield_now();
         }
+
         assert!(!is_exiting(pid), "a zombie that was not waited for");
+
         child.wait().unwrap();
         assert!(!is_exiting(pid), "no such process");
     }
 
-    /// Writes the /proc files of a process with up to three threads and evaluates them.
+    /// Calls `is_exiting_in` on a fake /proc that describes a process with up to three threads.
     fn is_exiting_with(state: &str, flags: u64, pending: [u64; 3], threads: usize) -> bool {
         let proc = tempfile::tempdir().unwrap();
         let process = proc.path().join("7");
@@ -115,16 +119,19 @@ mod tests {
             let stat = format!("7 (a) b) {state} 1 7 7 0 -1 {flags} 1 2 3\n");
             fs::write(directory.join("stat"), stat).unwrap();
         };
+
         write(&process, pending[0]);
         for (thread, pending) in (7..).zip(pending).take(threads) {
             write(&process.join("task").join(thread.to_string()), pending);
         }
+
         is_exiting_in(proc.path(), 7)
     }
 
     #[test]
     fn a_killed_process_is_exiting_until_it_is_gone() {
         let (kill, term) = (1 << 8, 1 << 14);
+
         assert!(
             !is_exiting_with("S", 0x40_0000, [0, term, 0], 3),
             "SIGTERM is pending"

@@ -1,5 +1,5 @@
-//! Auxiliary processes that outlive the daemon (standby process, supervisor). Each kind has its own
-//! process name and a PID file in the run directory.
+//! Finds and terminates the helper processes that outlive the daemon: the standby process and the
+//! supervisor. Each kind has its own process name and a PID file in the run directory.
 
 use std::ffi::CStr;
 use std::fs;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// Time that a process has to end after each signal.
+/// How long to wait for a process to exit after each signal.
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The standby process (control.md 8.7).
@@ -28,7 +28,7 @@ pub struct HelperProcess {
 }
 
 impl HelperProcess {
-    /// Sets the name of the calling process.
+    /// Renames the calling process, which is how other processes recognise it as this kind of helper.
     pub fn set_process_name(&self) {
         // SAFETY: the name is a NUL-terminated constant.
         unsafe { libc::prctl(libc::PR_SET_NAME, self.process.as_ptr()) };
@@ -42,21 +42,23 @@ impl HelperProcess {
         fs::write(run_dir.join(self.pid_file), format!("{pid}\n"))
     }
 
-    /// Returns the PID of the running process.
+    /// Returns the PID of this helper, or `None` if it is not running.
     pub fn pid(&self, run_dir: &Path) -> Option<i32> {
         self.recorded_pid(run_dir)
             .filter(|pid| self.has_process_name(*pid))
     }
 
-    /// Returns the content of the PID file, which a crash leaves behind.
+    /// Returns the PID in the PID file, without checking it. After a crash, the PID may be stale.
     pub fn recorded_pid(&self, run_dir: &Path) -> Option<i32> {
         let text = fs::read_to_string(run_dir.join(self.pid_file)).ok()?;
         text.trim().parse().ok()
     }
 
+    /// Returns whether the process with this PID is alive and has this helper's name.
     fn has_process_name(&self, pid: i32) -> bool {
         let name = fs::read(format!("/proc/{pid}/comm"));
-        // An ended process keeps its name until it is reaped, but has no command line.
+        // A process that has exited keeps its name until it is reaped. Its command line is empty
+        // though, so use that to tell whether it is alive.
         let is_alive = fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty())
             || crate::exiting::is_exiting(pid);
 
@@ -79,7 +81,7 @@ impl HelperProcess {
         for signal in [Signal::SIGTERM, Signal::SIGKILL] {
             let until = Instant::now() + SIGNAL_TIMEOUT;
             if self.has_process_name(pid) {
-                // The process may have ended since the check.
+                // Ignore errors, because the process may have exited since the check.
                 let _ = kill(Pid::from_raw(pid), signal);
             }
 
@@ -105,11 +107,14 @@ mod tests {
         };
         let dir = tempfile::tempdir().unwrap();
         helper.end(dir.path());
+
         let mut other = Command::new("sleep").arg("600").spawn().unwrap();
         helper.write_pid_file(dir.path(), other.id()).unwrap();
         assert_eq!(helper.pid(dir.path()), None);
+
         helper.end(dir.path());
         assert!(other.try_wait().unwrap().is_none());
+
         other.kill().unwrap();
         other.wait().unwrap();
     }

@@ -9,7 +9,7 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 /// that has ended is not an error.
 ///
 /// # Errors
-/// The kernel's error.
+/// If the pidfd cannot be opened, or the signal cannot be sent.
 pub async fn kill_if<F: Future<Output = bool>>(
     pid: u32,
     is_target: impl FnOnce() -> F,
@@ -28,7 +28,7 @@ pub async fn kill_if<F: Future<Output = bool>>(
 
     let fd = process.as_raw_fd();
     let none = std::ptr::null::<libc::siginfo_t>();
-    // SAFETY: the descriptor is open; the null pointer asks for the usual information.
+    // SAFETY: the descriptor is open, and a null `siginfo_t` is allowed: the kernel fills in defaults.
     match unsafe { libc::syscall(libc::SYS_pidfd_send_signal, fd, libc::SIGKILL, none, 0) } {
         0 => Ok(()),
         _ => ignore_missing(io::Error::last_os_error()),
@@ -53,10 +53,13 @@ mod tests {
     #[tokio::test]
     async fn only_a_confirmed_process_is_killed() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
+
         kill_if(child.id(), || async { false }).await.unwrap();
         assert_eq!(child.try_wait().unwrap(), None);
+
         kill_if(child.id(), || async { true }).await.unwrap();
         assert_eq!(child.wait().unwrap().signal(), Some(libc::SIGKILL));
+
         kill_if(child.id(), || async { true }).await.unwrap();
     }
 }

@@ -1,11 +1,12 @@
 //! Lock file that allows one daemon per host: `weave.lock` in the run directory.
 //!
-//! The kernel releases the locks when the process ends, so that no stale lock remains. Two bytes
-//! are locked: the second excludes other daemons, the first marks the PID in the file as valid.
+//! A `DaemonLock` locks two bytes of the file. The lock on byte 1 keeps other daemons out, and the
+//! lock on byte 0 signals that the PID in the file is valid. The kernel releases both when the
+//! process exits, so no stale lock remains.
 //!
-//! Any user may read the file, and can therefore put a read lock on it. weave takes only write
-//! locks, so a file with a read lock is replaced by one that others can open only after it is
-//! locked.
+//! Any user may read the file, and could block the daemon by putting a read lock on it. weave itself
+//! takes only write locks, so when it finds a read lock it deletes the file and creates a new one.
+//! The new file becomes readable for other users only after it is locked.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -18,10 +19,12 @@ use nix::fcntl::{FcntlArg, fcntl};
 
 use crate::exiting::is_exiting;
 
+/// Offset of the byte that is locked once the file contains the holder's PID.
 const PID_VALID: libc::off_t = 0;
+/// Offset of the byte that is locked to keep other daemons out.
 const EXCLUSION: libc::off_t = 1;
 
-/// Lock that is released on drop.
+/// The lock that makes this process the only daemon on the host. Dropping it releases the lock.
 #[derive(Debug)]
 pub struct DaemonLock {
     /// Holds the locks; closing the file releases them.
@@ -31,12 +34,17 @@ pub struct DaemonLock {
 /// Reason why the lock was not acquired.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// Another process holds the lock; its PID if already written.
+    /// Another process holds the lock. Contains that process's PID, if it has been written yet.
     #[error("weave is already running; you can stop it with 'weave stop'.")]
     Held(Option<i32>),
     /// The lock file cannot be used.
     #[error("cannot use {path}: {source}")]
-    File { path: PathBuf, source: io::Error },
+    File {
+        /// Path of the lock file.
+        path: PathBuf,
+        /// The underlying I/O error.
+        source: io::Error,
+    },
 }
 
 /// Borrows the lock file. The lock is held until all duplicates of the descriptor are closed, even
@@ -73,6 +81,7 @@ impl DaemonLock {
 
             match fcntl(&file, FcntlArg::F_OFD_SETLK(&byte(EXCLUSION))) {
                 Ok(_) => {}
+                // The obstacle is a read lock, which no daemon takes. Start again with a new file.
                 Err(Errno::EAGAIN | Errno::EACCES) if !is_locked(&file, EXCLUSION) => {
                     fs::remove_file(&path).map_err(failed)?;
                     continue;
@@ -83,7 +92,8 @@ impl DaemonLock {
                 Err(e) => return Err(failed(e.into())),
             }
 
-            // `weave reset` may have deleted the file since it was opened.
+            // `weave reset` may have deleted the file since we opened it. A lock on a deleted file
+            // keeps nobody out, so start again in that case.
             let is_same_file = match (fs::metadata(&path), file.metadata()) {
                 (Ok(a), Ok(b)) => (a.dev(), a.ino()) == (b.dev(), b.ino()),
                 _ => false,
@@ -92,7 +102,7 @@ impl DaemonLock {
                 continue;
             }
 
-            // Overwriting the old PID needs no free space on a full disk.
+            // Overwrite the old PID before truncating, so that this also works on a full disk.
             let number = format!("{}\n", std::process::id());
             file.write_all(number.as_bytes())
                 .and_then(|()| file.set_len(number.len() as u64))
@@ -136,8 +146,8 @@ impl DaemonLock {
         lock.is_some() && open.any(|descriptor| file_identity(descriptor.path()) == lock)
     }
 
-    /// Returns the PID of the last holder if it was killed but has not exited completely. Such a
-    /// process may use ports and the database for longer than the lock.
+    /// Returns the PID of the lock's last holder if it was killed but has not finished exiting. Such a
+    /// process may still be using its ports and the database after the lock has been released.
     #[must_use]
     pub fn exiting_holder(run_dir: &Path) -> Option<i32> {
         let last = read_pid(File::open(lock_path(run_dir)).ok()?);
@@ -160,6 +170,7 @@ fn lock_path(run_dir: &Path) -> PathBuf {
     run_dir.join("weave.lock")
 }
 
+/// Describes a write lock on the single byte at offset `at`.
 fn byte(at: libc::off_t) -> libc::flock {
     libc::flock {
         l_type: libc::F_WRLCK as libc::c_short,
@@ -170,8 +181,9 @@ fn byte(at: libc::off_t) -> libc::flock {
     }
 }
 
+/// Returns whether the byte at offset `at` has a write lock that was taken through another open file.
 fn is_locked(file: impl AsFd, at: libc::off_t) -> bool {
-    // The file is open for reading only, so a read lock is queried.
+    // Ask whether a read lock could be taken, because only write locks conflict with one.
     let mut lock = libc::flock {
         l_type: libc::F_RDLCK as libc::c_short,
         ..byte(at)
@@ -190,12 +202,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let run = dir.path().join("run");
         assert_eq!(DaemonLock::holder(&run), None);
+
         let lock = DaemonLock::acquire(&run).unwrap();
         let ours = i32::try_from(std::process::id()).unwrap();
         assert_eq!(DaemonLock::holder(&run), Some(ours));
         assert!(
             matches!(DaemonLock::acquire(&run), Err(LockError::Held(Some(pid))) if pid == ours)
         );
+
         drop(lock);
         assert_eq!(DaemonLock::holder(&run), None);
         drop(DaemonLock::acquire(&run).unwrap());
@@ -212,6 +226,7 @@ mod tests {
                 ..byte(position)
             };
             fcntl(&reader, FcntlArg::F_OFD_SETLKW(&shared)).unwrap();
+
             let _lock = DaemonLock::acquire(dir.path()).unwrap();
             assert!(matches!(
                 DaemonLock::acquire(dir.path()),
@@ -224,6 +239,7 @@ mod tests {
     fn a_stale_pid_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("weave.lock"), "1\n").unwrap();
+
         assert_eq!(DaemonLock::holder(dir.path()), None);
     }
 
@@ -232,6 +248,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
+
         let error = DaemonLock::acquire(&file).unwrap_err().to_string();
         assert!(error.contains("weave.lock"), "{error}");
     }

@@ -1,10 +1,10 @@
-//! Problems of this process that no caller is waiting to hear of. The daemon's report has them, so
-//! `weave status` and `weave doctor` show each one until it ends.
+//! A process-wide registry of problems that cannot be returned to a caller as an error. The daemon
+//! includes them in its report, so `weave status` and `weave doctor` show each one until it ends.
 //!
 //! | Problem | Recorded with | Ends |
 //! |---|---|---|
-//! | a container or network is at fault, and Docker can't tell its user | [`set_notice`] | when its owner withdraws it |
-//! | a container runs without a [`ContainerFeature`] | [`ContainerFeature::record`] | when that works, or the container's port is gone |
+//! | a container or network is faulty, and Docker can't tell the user | [`set_notice`] | when the code that set the notice removes it |
+//! | a container runs without a [`ContainerFeature`] | [`ContainerFeature::record`] | when a later attempt succeeds, or the container's port is gone |
 //! | another program doesn't answer | [`crate::time_limit::within`] | when it answers, or after five minutes |
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use weave_api_types::Notice;
 
 use crate::time_limit::TimedOut;
 
-/// Maximum number of notices.
+/// Maximum number of notices in the registry. Notices about further subjects are discarded.
 const MAX_NOTICES: usize = 100;
 /// Time after which a timeout is no longer reported, if the program has not been called again.
 const FORGET_AFTER: Duration = Duration::from_secs(300);
@@ -30,24 +30,32 @@ static REGISTRY: Mutex<BTreeMap<ProblemSubject, Problem>> = Mutex::new(BTreeMap:
 enum ProblemSubject {
     /// ID or name of a container or network.
     Named(String),
-    /// Feature at the port with this index. Unlike names and namespaces, the kernel doesn't reuse
-    /// indices.
+    /// A feature of the container whose port has this interface index. The index makes a good key
+    /// because the kernel doesn't reuse it, unlike names and namespace IDs.
     Feature(ContainerFeature, u32),
+    /// Name of an external program that has timed out.
     Program(String),
 }
 
-/// Entry of the registry.
+/// A problem that is reported to the user until it ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Problem {
+    /// A message for the user about a container or network.
     Notice(Notice),
+    /// A container is running without one of weave's features.
     Degraded {
+        /// The feature that could not be provided.
         feature: ContainerFeature,
         /// Interface index of the container's port.
         port: u32,
+        /// Error message of the latest attempt to provide the feature.
         reason: String,
     },
+    /// Another program did not answer in time.
     Timeout {
+        /// The error, which names the program and the time limit.
         error: TimedOut,
+        /// When the call timed out.
         time: Instant,
     },
 }
@@ -62,18 +70,19 @@ impl Problem {
     }
 }
 
-/// Something that weave does for a container. The module that provides it defines it as a constant.
+/// A feature that weave provides to containers, and that a container can run without. The module
+/// that implements a feature defines it as a constant of this type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ContainerFeature {
-    /// Consequence of its absence.
+    /// Tells the user what happens to a container that runs without the feature.
     pub effect: &'static str,
-    /// Remedy, for the user.
+    /// Tells the user how to fix the problem.
     pub advice: &'static str,
 }
 
 impl ContainerFeature {
-    /// Records the latest attempt to provide the feature to the container behind a port of any
-    /// kind.
+    /// Records the outcome of an attempt to provide this feature to a container. A failure adds a
+    /// problem, and a success clears it. `port` names the host's end of the container's interface.
     pub fn record(self, port: &str, outcome: Result<(), impl Display>) {
         if outcome.is_ok() && lock().is_empty() {
             return;
@@ -84,7 +93,7 @@ impl ContainerFeature {
         }
     }
 
-    /// As [`Self::record`], for the port with this index.
+    /// Like [`Self::record`], but identifies the port by its interface index.
     pub fn record_at(self, port: u32, outcome: Result<(), impl Display>) {
         let subject = ProblemSubject::Feature(self, port);
 
@@ -110,8 +119,8 @@ impl ContainerFeature {
     }
 }
 
-/// Replaces or removes the notice about a container or network. Returns whether there is a notice
-/// that is new.
+/// Sets the notice about a container or network, or removes it if `notice` is `None`. Returns true
+/// if a notice was stored that differs from the previous one.
 pub fn set_notice(subject: &str, notice: Option<Notice>) -> bool {
     let subject = ProblemSubject::Named(subject.to_owned());
 
@@ -153,7 +162,7 @@ pub fn all() -> Vec<Problem> {
     current().values().cloned().collect()
 }
 
-/// Returns whether the problem is new.
+/// Stores a problem, and returns whether it differs from the one already stored for its subject.
 fn insert(subject: ProblemSubject, problem: Problem) -> bool {
     current().insert(subject, problem.clone()) != Some(problem)
 }
@@ -162,6 +171,7 @@ fn lock() -> MutexGuard<'static, BTreeMap<ProblemSubject, Problem>> {
     REGISTRY.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Locks the registry, and removes the problems that have ended.
 fn current() -> MutexGuard<'static, BTreeMap<ProblemSubject, Problem>> {
     let mut registry = lock();
     registry.retain(|_, problem| !problem.has_ended());
@@ -169,6 +179,7 @@ fn current() -> MutexGuard<'static, BTreeMap<ProblemSubject, Problem>> {
     registry
 }
 
+/// Returns whether the interface with this index no longer exists.
 fn is_gone(index: u32) -> bool {
     let mut name = [0; libc::IF_NAMESIZE];
     // SAFETY: the buffer has the size that the function requires.
@@ -177,8 +188,8 @@ fn is_gone(index: u32) -> bool {
     found.is_null() && matches!(Errno::last(), Errno::ENXIO | Errno::ENODEV)
 }
 
-/// Joins the lines of an error message, because a finding must fit on one line. Indented lines are
-/// meant to be copied, so a semicolon marks where each one ends.
+/// Joins the lines of an error message, because `weave doctor` shows each problem on one line.
+/// Indented lines are text for the user to copy, so a semicolon marks where each one ends.
 fn one_line(text: &str) -> String {
     let mut joined = String::new();
     let mut separator = "";

@@ -11,7 +11,7 @@ use nix::sys::statfs::{DEVPTS_SUPER_MAGIC, FsType, fstatfs};
 /// File system of anonymous pipes, from statfs(2).
 const PIPEFS_MAGIC: FsType = FsType(0x5049_5045);
 
-/// Writes one line without waiting.
+/// Writes one line to the standard error of the process `pid`, without blocking.
 ///
 /// # Errors
 /// If the process has ended, the pipe is full, or the descriptor is neither a pipe nor a terminal.
@@ -21,8 +21,8 @@ pub fn write_line(pid: u32, line: &str) -> io::Result<()> {
         .custom_flags(libc::O_PATH)
         .open(format!("/proc/{pid}/fd/2"))?;
 
-    // The process can point the descriptor at any file that it may read, and the daemon would open
-    // that for writing.
+    // Accept only pipes and terminals. Otherwise the process could point its standard error at any
+    // file that it can read, and trick the daemon into writing to that file.
     if ![PIPEFS_MAGIC, DEVPTS_SUPER_MAGIC].contains(&fstatfs(&target)?.filesystem_type()) {
         return Err(io::ErrorKind::InvalidInput.into());
     }
@@ -42,7 +42,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns what a process has got on its standard error, if that is a pipe.
+    /// Starts a process with this standard error and calls `write_line` on it. Returns the captured
+    /// output, which is empty unless `stderr` is a pipe.
     fn write_to(stderr: Stdio) -> io::Result<Vec<u8>> {
         let mut child = Command::new("sleep").arg("60").stderr(stderr).spawn()?;
         let written = write_line(child.id(), "why");

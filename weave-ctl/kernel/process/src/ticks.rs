@@ -1,5 +1,6 @@
-//! One schedule for the periodic tasks of a process. Waking up costs an idle daemon more than most
-//! of its tasks do, so they all run at multiples of their interval.
+//! Aligns the periodic tasks of a process, so that they share wake-ups. For an idle daemon, waking
+//! up costs more than most of the tasks themselves. Each task therefore runs at multiples of its
+//! interval, counted from one common origin.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -9,28 +10,29 @@ use weave_types::next_multiple;
 
 static ORIGIN: Mutex<Option<Instant>> = Mutex::new(None);
 
-/// Makes the intervals count from now, and returns this time.
+/// Resets the common origin of all intervals to the current time, and returns it.
 #[must_use]
 pub fn start() -> Instant {
     let mut origin = ORIGIN.lock().unwrap_or_else(PoisonError::into_inner);
     *origin.insert(Instant::now())
 }
 
-/// Returns the time from which the intervals count.
+/// Returns the common origin of all intervals. If it is not set yet, it becomes the current time.
 #[must_use]
 pub fn origin() -> Instant {
     let mut origin = ORIGIN.lock().unwrap_or_else(PoisonError::into_inner);
     *origin.get_or_insert_with(Instant::now)
 }
 
-/// Returns the next multiple of `interval`, which is at most that far away.
+/// Returns the time of the next tick: the next multiple of `interval` after the common origin. It is
+/// at most `interval` from now.
 #[must_use]
 pub fn next(interval: Duration) -> tokio::time::Instant {
     let origin = tokio::time::Instant::from_std(origin());
     origin + next_multiple(origin.elapsed(), interval)
 }
 
-/// Waits until [`next`].
+/// Sleeps until the next tick of `interval`, as computed by [`next`].
 pub fn wait(interval: Duration) -> Sleep {
     sleep_until(next(interval))
 }

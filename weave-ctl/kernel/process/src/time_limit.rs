@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::problems;
 
-/// A program has not answered in time.
+/// The error returned when another program does not answer in time.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{program} has not answered within {} s", limit.as_secs())]
 pub struct TimedOut {
@@ -12,11 +12,13 @@ pub struct TimedOut {
     limit: Duration,
 }
 
-/// Waits for a call to another program. `program` is the subject of the error's text, such as `nft`
-/// or `Docker`; it must come from a fixed set.
+/// Waits at most `limit` for a call to another program. `program` names it in the error message,
+/// for example `nft` or `Docker`. The name is also a key in the problem registry, so it must come
+/// from a fixed set.
 ///
 /// # Errors
-/// Fails after `limit`. That is one of the [`problems`] until a call of the program ends in time.
+/// If the call takes longer than `limit`. The timeout is also recorded in [`problems`], and a later
+/// call to the same program that finishes in time clears it.
 pub async fn within<T>(
     limit: Duration,
     program: &str,

@@ -12,9 +12,29 @@ pub use ipnetwork::{IpNetwork, Ipv6Network};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// IPv4 address as a number; the first octet is the most significant one.
+///
+/// # Examples
+/// ```
+/// use std::net::Ipv4Addr;
+/// use weave_types::address::Address;
+///
+/// let first: Address = Ipv4Addr::new(10, 32, 0, 255).into();
+/// assert_eq!(Ipv4Addr::from(first + 1), Ipv4Addr::new(10, 32, 1, 0));
+/// ```
 pub type Address = u32;
 
 /// Half-open range of addresses: includes `start`, excludes `end`. Displayed as `first-last`.
+///
+/// # Examples
+/// ```
+/// use weave_types::address::Cidr;
+///
+/// let range = "10.32.0.0/24".parse::<Cidr>()?.host_range();
+/// assert_eq!(range.to_string(), "10.32.0.1-10.32.0.254");
+/// assert_eq!(range.size(), 254);
+/// assert!(!range.contains(range.end));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Range {
     pub start: Address,
@@ -23,6 +43,18 @@ pub struct Range {
 }
 
 /// Address with a prefix length. A *subnet* if all host bits are zero.
+///
+/// # Examples
+/// ```
+/// use weave_types::address::Cidr;
+///
+/// let address: Cidr = "10.32.1.7/12".parse()?;
+/// let subnet = address.network();
+/// assert_eq!(subnet.to_string(), "10.32.0.0/12");
+/// assert!(subnet.includes("10.40.0.0/16".parse()?));
+/// assert!(!subnet.overlaps("10.48.0.0/16".parse()?));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Cidr {
     /// Address, host bits included.
@@ -112,6 +144,15 @@ impl Cidr {
     /// # Errors
     /// Fails if the text is not in CIDR notation, the prefix is longer than 30 bits, or host bits
     /// are set.
+    ///
+    /// # Examples
+    /// ```
+    /// use weave_types::address::{Cidr, CidrError};
+    ///
+    /// assert_eq!(Cidr::parse_subnet("10.2.0.0/24")?.size(), 256);
+    /// assert!(matches!(Cidr::parse_subnet("10.2.0.1/24"), Err(CidrError::HostBits(_))));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn parse_subnet(text: &str) -> Result<Self, CidrError> {
         let cidr: Self = text.parse()?;
         if cidr.prefix_len > 30 {
@@ -206,6 +247,16 @@ impl From<Cidr> for IpNetwork {
 }
 
 /// Returns the IPv4 addresses of a list.
+///
+/// # Examples
+/// ```
+/// use weave_types::address::{self, Cidr};
+///
+/// let both = [address::parse("fd00::1/64")?, address::parse("10.32.0.1/12")?];
+/// let found: Vec<Cidr> = address::ipv4(&both).collect();
+/// assert_eq!(found, ["10.32.0.1/12".parse::<Cidr>()?]);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub fn ipv4(addresses: &[IpNetwork]) -> impl Iterator<Item = Cidr> {
     addresses.iter().filter_map(|address| match address {
         IpNetwork::V4(found) => Some(Cidr {

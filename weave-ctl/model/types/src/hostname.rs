@@ -62,6 +62,14 @@ impl fmt::Display for Hostname {
 
 /// Returns the part of a name before `domain`, without the dot between them; `None` if the name is
 /// not below the domain. Final dots and letter case do not matter.
+///
+/// # Examples
+/// ```
+/// use weave_types::hostname::strip_domain;
+///
+/// assert_eq!(strip_domain("db.Weave.local", "weave.local."), Some("db"));
+/// assert_eq!(strip_domain("myweave.local", "weave.local."), None);
+/// ```
 #[must_use]
 pub fn strip_domain<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
     let name = name.trim_end_matches('.');

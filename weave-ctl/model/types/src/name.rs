@@ -14,6 +14,17 @@ pub fn local_unicast(mut mac: [u8; 6]) -> [u8; 6] {
 }
 
 /// Name of a peer: 48 bits, never zero, displayed like a MAC address (wire.md 1.1).
+///
+/// # Examples
+/// ```
+/// use weave_types::name::PeerName;
+///
+/// let name: PeerName = "7a::1".parse()?;
+/// assert_eq!(name.to_string(), "7a:00:00:00:00:01");
+/// assert_eq!(name.to_bytes(), [0x7a, 0, 0, 0, 0, 1]);
+/// assert_eq!(PeerName::from_u64(0), None);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerName(u64);
 

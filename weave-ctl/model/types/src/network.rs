@@ -95,6 +95,16 @@ pub fn halves(range: Cidr) -> Option<[Cidr; 2]> {
 }
 
 /// Name of a network, the same on all hosts. Letter case matters, as it does to Docker.
+///
+/// # Examples
+/// ```
+/// use weave_types::network::{self, NetworkName};
+///
+/// let name: NetworkName = "shop_backend".parse()?;
+/// assert_eq!(name.as_str(), "shop_backend");
+/// assert!(network::DEFAULT.parse::<NetworkName>().is_err());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct NetworkName(Arc<str>);

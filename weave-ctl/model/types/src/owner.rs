@@ -10,6 +10,15 @@ use serde::{Deserialize, Serialize};
 /// that a client of the HTTP API has chosen.
 ///
 /// The text tells which kind of owner it is, so the type dereferences to `str`.
+///
+/// # Examples
+/// ```
+/// use weave_types::owner::OwnerId;
+///
+/// let container = OwnerId::from("4f2a9c1be07d53a8");
+/// assert_eq!(format!("{container:.12}"), "4f2a9c1be07d");
+/// assert!(OwnerId::from("weave:expose").starts_with("weave:"));
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct OwnerId(String);

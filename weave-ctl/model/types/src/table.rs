@@ -5,6 +5,15 @@ const GAP: usize = 2;
 
 /// Formats rows as left-aligned columns below their headings. Control characters are dropped,
 /// because cells may come from other hosts.
+///
+/// # Examples
+/// ```
+/// let rows = [["database", "10.32.0.1"].map(String::from)];
+/// let table = weave_types::table::render(["NAME", "ADDRESS"], rows);
+///
+/// let lines: Vec<&str> = table.lines().collect();
+/// assert_eq!(lines, ["NAME      ADDRESS", "database  10.32.0.1"]);
+/// ```
 pub fn render<const N: usize>(
     headings: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,

@@ -3,6 +3,15 @@
 use std::time::Duration;
 
 /// Formats a size: `512 B`, `1.5 KiB`, `23 MiB`.
+///
+/// # Examples
+/// ```
+/// use weave_types::units;
+///
+/// assert_eq!(units::bytes(1023), "1023 B");
+/// assert_eq!(units::bytes(1536), "1.5 KiB");
+/// assert_eq!(units::bytes(23 * 1024 * 1024), "23 MiB");
+/// ```
 #[must_use]
 pub fn bytes(n: u64) -> String {
     const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
@@ -41,6 +50,15 @@ pub fn latency(time: Duration) -> String {
 }
 
 /// Formats a time without rounding: `45s`, `30m`, `1h30m`, and from two days on `7d`.
+///
+/// # Examples
+/// ```
+/// use weave_types::units;
+///
+/// assert_eq!(units::duration(90 * 60), "1h30m");
+/// assert_eq!(units::duration(24 * 3600), "24h");
+/// assert_eq!(units::duration(49 * 3600), "2d1h");
+/// ```
 #[must_use]
 pub fn duration(seconds: u64) -> String {
     let days = if seconds < 2 * 86_400 {

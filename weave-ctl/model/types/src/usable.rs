@@ -65,6 +65,17 @@ pub fn pool(given: Cidr) -> Checked {
 ///
 /// # Errors
 /// As [`subnet`], or if it is the subnet's IPv4 broadcast or IPv6 anycast address.
+///
+/// # Examples
+/// ```
+/// use weave_types::{address, usable};
+///
+/// assert!(usable::interface_address(address::parse("10.2.0.1/24")?).is_ok());
+///
+/// let broadcast = address::parse("10.2.0.255/24")?;
+/// assert!(usable::interface_address(broadcast).is_err());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub fn interface_address(given: IpNetwork) -> Checked {
     subnet(given)?;
     destination(given.ip())?;

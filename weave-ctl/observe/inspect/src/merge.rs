@@ -76,14 +76,25 @@ pub fn some_of(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     }
 }
 
-/// Step of a route: the host that sends, the peer name of the next, and the path between them if
-/// there is one.
-pub type Hop<'a> = (&'a Host, &'a str, Option<&'a Link>);
+/// Step of a route.
+#[derive(Clone, Copy)]
+pub struct Hop<'a> {
+    /// Host that sends.
+    pub host: &'a Host,
+    /// Peer name of the next host.
+    pub next: &'a str,
+    /// Path between the two, if there is one.
+    pub link: Option<&'a Link>,
+}
 
 /// Returns the hop from a host towards a peer; `None` if the host is that peer.
 fn hop<'a>(host: &'a Host, to: &'a str) -> Option<Hop<'a>> {
     let next = host.relays.get(to).map_or(to, String::as_str);
-    (host.peer != to).then(|| (host, next, host.links.get(next)))
+    (host.peer != to).then(|| Hop {
+        host,
+        next,
+        link: host.links.get(next),
+    })
 }
 
 impl ClusterView {
@@ -246,8 +257,11 @@ impl ClusterView {
     /// Returns the hops from one host towards a peer, as far as the hosts on the way have answered.
     #[must_use]
     pub fn route<'a>(&'a self, from: &'a Host, to: &'a str) -> Vec<Hop<'a>> {
-        let hops = std::iter::successors(hop(from, to), |(_, next, _)| {
-            hop(self.hosts.iter().find(|host| host.peer == *next)?, to)
+        let hops = std::iter::successors(hop(from, to), |previous| {
+            hop(
+                self.hosts.iter().find(|host| host.peer == previous.next)?,
+                to,
+            )
         });
         hops.take(self.hosts.len()).collect()
     }
@@ -265,12 +279,11 @@ impl ClusterView {
         }
 
         let hops = self.route(from, to);
-        let (_, last, _) = hops.last()?;
-        if *last != to {
+        if hops.last()?.next != to {
             return None;
         }
-        hops.iter().try_fold(0_u64, |sum, (_, _, link)| {
-            sum.checked_add((*link)?.round_trip_micros?)
+        hops.iter().try_fold(0_u64, |sum, step| {
+            sum.checked_add(step.link?.round_trip_micros?)
         })
     }
 

@@ -6,7 +6,6 @@ use weave_container_net::ContainerError;
 use weave_container_net::container::{self, Container};
 use weave_container_net::resolv_conf;
 use weave_endpoints::{ContainerFiles, Error, Record, Runtime};
-use weave_host_net::weave_link::WeaveLink;
 use weave_names::containers;
 use weave_names::search::SearchList;
 use weave_policy::workload::COMPOSE_SERVICE;

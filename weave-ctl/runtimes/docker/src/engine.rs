@@ -53,7 +53,7 @@ impl fmt::Display for EngineUrl {
 
 /// A request needs the engine, but `--docker-api` is empty. Counts as a failure to connect.
 #[derive(Debug, thiserror::Error)]
-#[error("invalid socket address")]
+#[error("weave was launched with an empty --docker-api")]
 pub struct NoEngine;
 
 impl From<NoEngine> for TransportError {
@@ -65,7 +65,7 @@ impl From<NoEngine> for TransportError {
 impl From<NoEngine> for weave_container_net::ContainerError {
     fn from(error: NoEngine) -> Self {
         Self::NoDocker {
-            host: String::new(),
+            host: "any address".to_owned(),
             reason: error.to_string(),
         }
     }

@@ -6,56 +6,48 @@
 //! `EndpointSlot::attach` runs the sequence in its own task, so that a caller who gives up cannot
 //! leave a half-created interface. The task's `AttachTransaction` keeps the previous record and the
 //! addresses taken so far, which is all it needs to undo its work.
+//!
+//! The submodule `addresses` obtains the addresses, and `port` applies a record to its port.
+
+mod addresses;
+mod port;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::{join_all, try_join_all};
-use futures_util::{FutureExt as _, TryFutureExt as _};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tracing::Instrument as _;
 use utoipa::ToSchema;
 use weave_api_types::v1::schema;
 use weave_container_net::ContainerError;
-use weave_container_net::attach::{AttachRequest, attach, reconfigure};
-use weave_container_net::docker_veth;
-use weave_container_net::{former_addresses, hosts_file, plugin_pair};
+use weave_container_net::attach::attach;
+use weave_container_net::{hosts_file, plugin_pair};
 use weave_host_net::bandwidth;
-use weave_host_net::identity::PortIdentity;
-use weave_host_net::marks::DeviceMark;
-use weave_host_net::weave_link::WeaveLink;
 use weave_netlink::link::{Link, check_name};
 use weave_netlink::routes::Route;
 use weave_netlink::{NetError, Netns, underlay};
+use weave_node::RequestError;
 use weave_node_handle::IfRemoved;
-use weave_policy::records::Endpoint;
-use weave_types::address::{self, Address, Cidr, CidrError, IpNetwork, ipv4};
-use weave_types::name::local_unicast;
+use weave_types::address::{self, Address, Cidr, CidrError, IpNetwork};
 use weave_types::network::{self, InvalidName, NetworkName};
 use weave_types::sources::Sources;
 use weave_types::usable;
 
-use crate::control::{AddressPreference, Pending};
+use crate::control::Pending;
 use crate::degraded::{self, FORMER_ADDRESS, NAMES};
-use crate::{
-    Assigned, EndpointSlot, Endpoints, EndpointsState, Error, Record, Runtime, UserChoices,
-    check_network, locked,
-};
-use weave_node::RequestError;
-use weave_node::policy::Labelling;
+use crate::{EndpointSlot, Endpoints, EndpointsState, Error, Record, Runtime, UserChoices, locked};
 
 /// Maximum number of records.
 const MAX_RECORDS: usize = 65_536;
-/// Reasons why the labels of a container are unknown.
-const LABELS_LOST: &str = "they were lost with the data directory; attach the container again with its --label and --namespace";
-const NOT_DESCRIBED: &str = "Docker has not described its container; if it is not one of Docker's, attach it again with its --label";
 
 /// Request for one address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = AddressRequest)]
-pub enum Wanted {
+pub enum WantedAddress {
     /// This address.
     #[schema(value_type = schema::Network)]
     Exact(IpNetwork),
@@ -67,7 +59,7 @@ pub enum Wanted {
     Network(NetworkName),
 }
 
-/// Text that is not a [`Wanted`].
+/// Text that is not a [`WantedAddress`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidRequest {
     /// The address or subnet is invalid.
@@ -78,7 +70,7 @@ pub enum InvalidRequest {
     Network(#[from] InvalidName),
 }
 
-impl std::str::FromStr for Wanted {
+impl std::str::FromStr for WantedAddress {
     type Err = InvalidRequest;
 
     /// Parses `[ip:]CIDR`, `net:CIDR`, `net:default` or `network:NAME` (cli.md 3.1).
@@ -95,7 +87,7 @@ impl std::str::FromStr for Wanted {
     }
 }
 
-impl Wanted {
+impl WantedAddress {
     /// Returns the request for any address of a network; `weave` is the default network.
     ///
     /// # Errors
@@ -135,7 +127,7 @@ pub struct InterfaceRequest {
     /// Host end of a veth that Docker has made for a named network. It becomes the port, in place of a new pair.
     pub veth: Option<Link>,
     /// Addresses to assign to the interface.
-    pub wanted: Vec<Wanted>,
+    pub wanted: Vec<WantedAddress>,
     /// Routes, if they depend on the addresses.
     pub routes: Option<PlanRoutes>,
     /// Time limit for obtaining the addresses.
@@ -394,285 +386,6 @@ impl AttachTransaction {
         })
     }
 
-    /// Obtains the requested addresses and returns them. A new interface also gets the addresses of the
-    /// previous one, which are only added to the record.
-    async fn take_all(
-        &self,
-        record: &mut Record,
-        request: &InterfaceRequest,
-    ) -> Result<Vec<IpNetwork>, Error> {
-        let inherited = match self.port {
-            None => std::mem::take(&mut record.addresses),
-            Some(_) => Vec::new(),
-        };
-        if self.port.is_none() {
-            record.network_names.clear();
-        }
-        let outdated = self.release_outdated(record).await?;
-
-        let mut addresses = Vec::new();
-        for (position, wanted) in request.wanted.iter().enumerate() {
-            let taken = self.fulfil(record, wanted, request).await.map_err(Box::new);
-            let taken = taken.map_err(|source| Error::Address { position, source })?;
-            if !matches!(wanted, Wanted::Network(_)) || !addresses.contains(&taken.cidr) {
-                addresses.push(taken.cidr);
-            }
-        }
-
-        for address in inherited {
-            if outdated.contains(&address.cidr) {
-                self.replace(record, address.cidr).await?;
-            } else {
-                self.take_again(record, address).await?;
-            }
-        }
-
-        // Docker identifies the container only after its plugin has allocated an address, so the
-        // predecessor's addresses can only be added now.
-        let is_described_now = self
-            .before
-            .as_ref()
-            .is_none_or(|before| before.container.id.is_empty());
-        if record.runtime == Runtime::Plugin
-            && is_described_now
-            && !record.container.has_fixed_address
-            && !record.container.has_small_pool
-        {
-            self.inherit_second(record).await?;
-        }
-
-        if record.addresses.is_empty() && self.port.is_none() && record.runtime != Runtime::Plugin {
-            return Err(NetError::NotAttached.into());
-        }
-
-        Ok(addresses)
-    }
-
-    /// Returns the named network that `address` was assigned for in the previous record.
-    fn earlier_network(&self, address: IpNetwork) -> Option<NetworkName> {
-        self.before.as_ref()?.network_of(address).cloned()
-    }
-
-    /// Before an interface is recreated, releases and returns those of its previous addresses that are no
-    /// longer on the network they were assigned for. Does nothing if the runtime manages the addresses.
-    async fn release_outdated(&self, record: &Record) -> Result<Vec<IpNetwork>, Error> {
-        let Some(before) = &self.before else {
-            return Ok(Vec::new());
-        };
-        if self.port.is_some() || record.runtime.owns_interface() {
-            return Ok(Vec::new());
-        }
-
-        let networks = self.slot.state.control.node.networks();
-        let mut outdated = before.networks();
-        outdated.retain(|address| before.is_outdated(*address, &networks));
-        if outdated.is_empty() {
-            return Ok(outdated);
-        }
-
-        for address in &outdated {
-            // Releasing this address may remove the network's last user, so make sure first that the network
-            // has a current subnet. Ignore errors; the request for a new address reports them.
-            if let Some(name) = before.network_of(*address) {
-                let _ = self.slot.state.control.subnet_of(name).await;
-            }
-        }
-
-        self.slot.unplug(before, None).await?;
-        self.slot
-            .release(Some(before), Some(outdated.clone()))
-            .await?;
-        Ok(outdated)
-    }
-
-    /// Adds an address to the record, after checking that it is on the intended network `meant`.
-    fn assign(
-        &self,
-        record: &mut Record,
-        address: Assigned,
-        meant: Option<NetworkName>,
-    ) -> Result<(), Error> {
-        let ip = address.cidr.ip();
-        check_network(&self.slot.state.control.node.networks(), ip, meant.as_ref())?;
-
-        record.assign(address);
-        record.network_names.extend(meant.map(|name| (ip, name)));
-        Ok(())
-    }
-
-    /// Obtains one requested address and adds it to the record. When weave repeats a request for a
-    /// container, as at a restart, the address must be on the same network as the first time.
-    async fn fulfil(
-        &self,
-        record: &mut Record,
-        wanted: &Wanted,
-        request: &InterfaceRequest,
-    ) -> Result<Assigned, Error> {
-        let networks = self.slot.state.control.node.networks();
-        let is_repeated = !request.is_explicit && record.runtime.follows_docker();
-        let earlier = match &self.before {
-            Some(before) if is_repeated => before.fulfilling(wanted).first().copied(),
-            _ => None,
-        };
-
-        let meant = match earlier {
-            // Don't move a running container to another address, even if its network has changed.
-            Some(own) if self.port.is_some() && record.is_outdated(own.cidr, &networks) => {
-                return Ok(own);
-            }
-            Some(own) => self.earlier_network(own.cidr),
-            None if request.is_from_image && wanted.may_be_named(&networks) => {
-                return Err(Error::NetworkOfImage);
-            }
-            None => wanted.network(&networks),
-        };
-
-        let taken = self.take(record, wanted).await?;
-        self.assign(record, taken, meant)?;
-        Ok(taken)
-    }
-
-    /// Gives a new interface an address of the previous one. If that is no longer available and weave had
-    /// chosen it, allocates another one in the same subnet.
-    async fn take_again(&self, record: &mut Record, address: Assigned) -> Result<(), Error> {
-        let subnet = ipv4(&[address.cidr]).next().map(Cidr::network);
-        let taken = match self.claim(record, address.cidr).await {
-            Ok(()) => address,
-            Err(error) if error.is_temporary() || error.is_cancelled() => return Err(error),
-            Err(_) if address.allocated => self.take(record, &Wanted::Any(subnet)).await?,
-            Err(error) => {
-                locked(&self.lost).push(format!("cannot claim {}: {error}", address.cidr));
-                return Ok(());
-            }
-        };
-
-        self.assign(record, taken, self.earlier_network(address.cidr))
-    }
-
-    /// Gives a new interface an address on the named network that an outdated address was given for.
-    async fn replace(&self, record: &mut Record, outdated: IpNetwork) -> Result<(), Error> {
-        let Some(name) = self.earlier_network(outdated) else {
-            locked(&self.lost).push(format!("{outdated} now belongs to a named network"));
-            return Ok(());
-        };
-
-        let taken = self.take(record, &Wanted::Network(name.clone())).await?;
-        self.assign(record, taken, Some(name))
-    }
-
-    /// Returns the addresses in `subnet` that belonged to the container which this one replaces.
-    async fn inherited(&self, record: &Record, subnet: Cidr) -> Result<Vec<Address>, Error> {
-        let endpoints = Endpoints(self.slot.state.clone());
-        match &record.container.labels {
-            Some(labels) => {
-                endpoints
-                    .inherited_addresses(&labels.workload, subnet)
-                    .await
-            }
-            None => Ok(Vec::new()),
-        }
-    }
-
-    /// Adds the addresses of the container's predecessor to an interface of Docker's plugin, alongside the
-    /// one that Docker has assigned.
-    async fn inherit_second(&self, record: &mut Record) -> Result<(), Error> {
-        let Some(own) = ipv4(&record.networks()).next() else {
-            return Ok(());
-        };
-
-        for addr in self.inherited(record, own.network()).await? {
-            let node = &self.slot.state.control.node;
-            let cidr = Cidr { addr, ..own };
-            if addr != own.addr && node.take_free(cidr).await? {
-                locked(&self.second).push(addr);
-                record.inherited.push(cidr.into());
-                record.assign(Assigned {
-                    cidr: cidr.into(),
-                    allocated: true,
-                });
-                record.note_networks(&node.networks());
-            }
-        }
-
-        Ok(())
-    }
-
-    /// Claims or allocates one address. An earlier address of the container is preferred to a new one.
-    async fn take(&self, record: &Record, wanted: &Wanted) -> Result<Assigned, Error> {
-        let state = &self.slot.state;
-
-        // Skip validation for an address that the container already has, because Weave Net may have
-        // accepted one that weave would reject.
-        if !matches!(wanted, Wanted::Exact(cidr) if record.networks().contains(cidr)) {
-            wanted.check()?;
-        }
-
-        let subnet = match wanted {
-            Wanted::Exact(cidr) => {
-                return self
-                    .claim(record, *cidr)
-                    .await
-                    .map(|()| Assigned::given(*cidr));
-            }
-            Wanted::Network(name) => self.slot.state.control.subnet_of(name).await?,
-            Wanted::Any(subnet) => {
-                let default = state.settings.default_subnet.ok_or(Error::NoAllocation)?;
-                subnet.unwrap_or(default)
-            }
-        };
-
-        let earlier = self
-            .before
-            .as_ref()
-            .map(Record::networks)
-            .unwrap_or_default();
-        let is_owner = self
-            .owned
-            .iter()
-            .any(|own| subnet.range().contains(own.addr));
-        let earlier = ipv4(&earlier)
-            .find(|earlier| !is_owner && earlier.network() == subnet)
-            .map(IpNetwork::from);
-
-        let cidr = match earlier {
-            Some(cidr) if self.claim(record, cidr).await.is_ok() => cidr,
-            _ => {
-                let preferred = if is_owner {
-                    None
-                } else {
-                    self.inherited(record, subnet).await?.first().copied()
-                };
-                let allocated = state
-                    .control
-                    .allocate(
-                        &record.owner,
-                        subnet,
-                        AddressPreference::of(preferred),
-                        record.runtime.lifetime(),
-                    )
-                    .await?;
-                locked(&self.unsaved).push(allocated.saved);
-                allocated.cidr.into()
-            }
-        };
-
-        Ok(Assigned {
-            cidr,
-            allocated: true,
-        })
-    }
-
-    /// Claims an address, unless Docker has done so through the IPAM driver.
-    async fn claim(&self, record: &Record, address: IpNetwork) -> Result<(), Error> {
-        if record.runtime == Runtime::Plugin {
-            return Ok(());
-        }
-        self.slot
-            .state
-            .claim(&record.owner, address, record.runtime.lifetime())
-            .await
-    }
-
     /// Creates or changes the veth pair, and returns warnings. The container can use new addresses only
     /// once its rules are enforced.
     async fn plug_in(
@@ -788,10 +501,12 @@ impl AttachTransaction {
         } else {
             IfRemoved::Restore
         };
-        let owner = (&record.owner, Some(&scope));
-        let additions = new
-            .iter()
-            .map(|(ip, name)| control.node.add_name(owner, *ip, name, if_removed).boxed());
+        let additions = new.iter().map(|(ip, name)| {
+            control
+                .node
+                .add_name(&record.owner, Some(&scope), *ip, name, if_removed)
+                .boxed()
+        });
 
         let changes: Vec<_> = removals.chain(additions).collect();
         join_all(changes)
@@ -875,136 +590,6 @@ fn lost_labels(before: &Record, after: &Record) -> Option<String> {
         .join(", ");
     let why = "--namespace and --label replace all earlier ones";
     (!lost.is_empty()).then(|| format!("the container no longer has {lost}: {why}"))
-}
-
-impl EndpointsState {
-    fn attach_request<'a>(&'a self, record: &'a Record, ns: &'a Netns) -> AttachRequest<'a> {
-        AttachRequest {
-            ns,
-            port: &record.port,
-            interface: record.interface.clone(),
-            addrs: record.named_addresses().map(|own| own.cidr).collect(),
-            bridge: &self.settings.bridge,
-            multicast_route: record.options.multicast_route,
-            limits: record.limits(),
-            sources: record.sources().clone(),
-        }
-    }
-
-    /// Fills in the MAC addresses of a record. `is_new` is false if the interface already exists.
-    fn choose_macs(&self, record: &mut Record, is_new: bool) {
-        // All networks share one bridge, so a MAC address from the user could collide with that of
-        // another container. Use a random address on the bridge, and translate at the port.
-        let is_chosen = is_new
-            && record.runtime.owns_interface()
-            && record.interface.mac.is_some()
-            && (record.container.has_chosen_mac || !docker_veth::is_adopted(&record.port));
-        let has_named_networks = self.control.node.networks().disjoint().next().is_some();
-        if is_chosen && (has_named_networks || self.control.host.can_substitute_macs()) {
-            record.interface.substitute_mac = Some(local_unicast(rand::random()));
-        }
-
-        // Choose the MAC address now instead of leaving it to the kernel, so that the record can be saved
-        // while the interface is being created.
-        record
-            .interface
-            .mac
-            .get_or_insert(local_unicast(rand::random()));
-    }
-
-    /// Applies a record to an existing interface of Docker's plugin, and returns warnings.
-    /// `has_other_sources` is true if the allowed source addresses have changed.
-    async fn update_plugin_interface(
-        &self,
-        record: &Record,
-        ns: &Netns,
-        port: &Link,
-        has_other_sources: bool,
-    ) -> Result<Vec<String>, Error> {
-        if has_other_sources {
-            // Docker has configured the interface itself, so leave its multicast settings alone.
-            let mut request = self.attach_request(record, ns);
-            request.interface.multicast_filter = false;
-            request.multicast_route = false;
-            reconfigure(&self.nl, &request, |port| {
-                self.admit(record, port).map_ok(drop)
-            })
-            .await?;
-        }
-
-        let former: Vec<IpAddr> = record.inherited.iter().map(IpNetwork::ip).collect();
-        former_addresses::allow(&self.nl, &record.port, &former).await?;
-        let warnings = self.enforce(record).await?;
-
-        plugin_pair::set_up(ns, port, self.settings.ipv6).await?;
-        former_addresses::add(ns, port, &former).await?;
-
-        Ok(warnings)
-    }
-
-    /// Makes Docker's veth the port of a record, and opens it once its rules are enforced. Returns warnings.
-    async fn adopt_veth(&self, record: &Record, veth: &Link) -> Result<Vec<String>, Error> {
-        let addresses = self.complete(&record.networks());
-        let mac = record.interface.mac.unwrap_or_default();
-        let identity = PortIdentity::new(mac, addresses.iter().map(IpNetwork::ip))
-            .seen_as(record.interface.substitute_mac)
-            .allowing(record.sources().clone());
-        docker_veth::adopt(
-            &self.nl,
-            veth,
-            &self.settings.bridge,
-            &record.port,
-            &identity,
-        )
-        .await?;
-
-        let warnings = self.enforce(record).await?;
-        docker_veth::open(&self.nl, &record.port).await?;
-
-        Ok(warnings)
-    }
-
-    /// Applies the limits, source addresses and labels of an existing port. Returns warnings.
-    pub(crate) async fn enforce(&self, record: &Record) -> Result<Vec<String>, Error> {
-        let port = self.nl.link(&record.port).await?;
-        bandwidth::set(&self.nl, &port, record.limits()).await?;
-        self.admit(record, port).await
-    }
-
-    /// Waits until source validation and network policy apply to a port. Returns warnings.
-    pub(crate) async fn admit(&self, record: &Record, port: Link) -> Result<Vec<String>, Error> {
-        let addresses: Vec<_> = self
-            .complete(&record.networks())
-            .iter()
-            .map(IpNetwork::ip)
-            .collect();
-        let mut warnings = Vec::new();
-
-        let labelling = match record.container.labels.clone() {
-            Some(labels) => {
-                // Mark the port itself as labelled. If the records are ever lost, the container then isn't
-                // mistaken for one without labels, which no policy would select.
-                let has_labels =
-                    !labels.workload.labels.is_empty() || labels.workload.egress.is_some();
-                DeviceMark::Labelled
-                    .set(&self.nl, &port, has_labels)
-                    .await?;
-                Labelling::Known(Endpoint {
-                    addresses,
-                    ..labels
-                })
-            }
-            None if port.has_mark(DeviceMark::Labelled) => {
-                warnings.push(format!("the container's labels are unknown: {LABELS_LOST}"));
-                Labelling::Unknown(LABELS_LOST)
-            }
-            None if self.settings.is_kubernetes => Labelling::PodAt(addresses),
-            None => Labelling::Unknown(NOT_DESCRIBED),
-        };
-
-        warnings.extend(self.control.admit(port, labelling).await?);
-        Ok(warnings)
-    }
 }
 
 impl Endpoints {

@@ -21,7 +21,7 @@ use weave_types::owner::OwnerId;
 use weave_types::sources;
 
 use crate::record::{EndpointContainer, is_runtime_id};
-use crate::{Endpoints, Error, InterfaceRequest, Record, Runtime, Wanted};
+use crate::{Endpoints, Error, InterfaceRequest, Record, Runtime, WantedAddress};
 
 /// Warning that labels and limits won't survive a restart, for containers whose runtime creates a new
 /// interface for each run.
@@ -49,7 +49,7 @@ pub struct Attach {
     /// Record of the container's first interface, with the options of the command.
     pub record: Record,
     /// Addresses that the user has given.
-    pub wanted: Vec<Wanted>,
+    pub wanted: Vec<WantedAddress>,
     /// Labels that the user has given.
     #[schema(value_type = Option<std::collections::BTreeMap<String, String>>)]
     pub labels: Option<Labels>,
@@ -61,7 +61,7 @@ pub struct Detach {
     /// Container. One that does not run loses all its addresses, unless `wanted` names a network.
     pub target: Target,
     /// Addresses that the user has given.
-    pub wanted: Vec<Wanted>,
+    pub wanted: Vec<WantedAddress>,
 }
 
 /// Request of `weave dns-add` and `weave dns-remove` about an attached container, whose names then hold for its next runs.
@@ -142,7 +142,7 @@ fn narrow(records: &mut Vec<Record>, is_preferred: impl Fn(&Record) -> bool) {
 /// labels or limits. Only the first request can ask for addresses.
 fn interface_requests(
     record: &Record,
-    mut wanted: Vec<Wanted>,
+    mut wanted: Vec<WantedAddress>,
     mut present: Vec<Record>,
     has_settings: bool,
 ) -> Vec<InterfaceRequest> {
@@ -155,7 +155,7 @@ fn interface_requests(
         // Fall back to the default subnet, unless the command only changes settings. That must not add
         // the default subnet to a container that is attached to other subnets.
         if wanted.is_empty() && !is_change {
-            wanted.push(Wanted::Any(None));
+            wanted.push(WantedAddress::Any(None));
         }
 
         // Reuse the existing record if the container was attached under another name, such as `pid:N`.
@@ -345,11 +345,11 @@ impl Endpoints {
 
     /// After an interface has joined named networks, removes its addresses on superseded or blocked
     /// networks with the same names. Returns warnings.
-    async fn leave_outdated(&self, record: &Record, wanted: &[Wanted]) -> Vec<String> {
+    async fn leave_outdated(&self, record: &Record, wanted: &[WantedAddress]) -> Vec<String> {
         let networks = self.control().node.networks();
         let mut outdated = Vec::new();
         for request in wanted {
-            if matches!(request, Wanted::Network(_)) {
+            if matches!(request, WantedAddress::Network(_)) {
                 outdated.extend(record.fulfilling(request).iter().map(|own| own.cidr));
             }
         }
@@ -414,7 +414,8 @@ impl Endpoints {
                     if !record.owner.is_empty() {
                         for ip in ips {
                             node.add_name(
-                                (&record.owner, Some(&scope)),
+                                &record.owner,
+                                Some(&scope),
                                 ip,
                                 name,
                                 IfRemoved::Restore,
@@ -477,7 +478,7 @@ impl Endpoints {
         &self,
         target: &Target,
         records: &[Record],
-        mut wanted: Vec<Wanted>,
+        mut wanted: Vec<WantedAddress>,
     ) -> Result<Changed, Error> {
         let control = self.control();
         let own = records
@@ -504,7 +505,7 @@ impl Endpoints {
 
         let is_by_name = wanted
             .iter()
-            .any(|request| matches!(request, Wanted::Network(_)));
+            .any(|request| matches!(request, WantedAddress::Network(_)));
         if !matches!(target, Target::Running(_)) && !is_by_name {
             let addresses = match own {
                 Some(own) => own.networks(),
@@ -515,7 +516,7 @@ impl Endpoints {
         }
 
         if wanted.is_empty() {
-            wanted.push(Wanted::Any(None));
+            wanted.push(WantedAddress::Any(None));
         }
 
         let mut addresses = Vec::new();
@@ -546,26 +547,26 @@ impl Endpoints {
     /// record, if it has one, and `owned` lists its addresses in the allocator.
     fn matching_addresses(
         &self,
-        wanted: Wanted,
+        wanted: WantedAddress,
         own: Option<&Record>,
         owned: &[Cidr],
     ) -> Result<Vec<IpNetwork>, Error> {
         // Addresses that the interface has are not validated, because Weave Net may have accepted ones
         // that are now invalid.
-        if let Wanted::Exact(address) = &wanted
+        if let WantedAddress::Exact(address) = &wanted
             && own.is_none_or(|own| own.networks().iter().all(|cidr| cidr.ip() != address.ip()))
         {
             wanted.check()?;
         }
 
         match wanted {
-            Wanted::Exact(address)
+            WantedAddress::Exact(address)
                 if own.is_none() && owned.iter().all(|cidr| cidr.ip() != address.ip()) =>
             {
                 Err(NetError::NotAttached.into())
             }
-            Wanted::Exact(address) => Ok(vec![address]),
-            Wanted::Network(ref name) => {
+            WantedAddress::Exact(address) => Ok(vec![address]),
+            WantedAddress::Network(ref name) => {
                 let found = own.map(|own| own.fulfilling(&wanted)).unwrap_or_default();
                 if found.is_empty()
                     && self
@@ -579,7 +580,7 @@ impl Endpoints {
                 }
                 Ok(found.iter().map(|own| own.cidr).collect())
             }
-            Wanted::Any(subnet) => {
+            WantedAddress::Any(subnet) => {
                 let default = self.settings().default_subnet.ok_or(Error::NoAllocation)?;
                 let range = subnet.unwrap_or(default).range();
                 let inside = owned.iter().filter(|cidr| range.contains(cidr.addr));

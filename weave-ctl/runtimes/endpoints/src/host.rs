@@ -19,13 +19,13 @@ use weave_types::address::IpNetwork;
 use weave_types::usable;
 
 use crate::control::AddressLifetime;
-use crate::{Endpoints, Error, Wanted};
+use crate::{Endpoints, Error, WantedAddress};
 
 /// Allocates addresses for this host, and adds them to the bridge: all of them, or none. A repetition gets the same ones.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AddHostAddresses {
-    pub wanted: Vec<Wanted>,
+    pub wanted: Vec<WantedAddress>,
     pub purpose: AddressUse,
     /// Whether traffic between their subnets and other networks is masqueraded.
     pub masquerade: bool,
@@ -41,7 +41,7 @@ operation!(AddHostAddresses => HostAddresses, Route::post("/v1/host-addresses/ad
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveHostAddresses {
-    pub wanted: Vec<Wanted>,
+    pub wanted: Vec<WantedAddress>,
     /// Defaults to `expose`, or to all uses if an address does not have that one.
     pub purpose: Option<AddressUse>,
 }
@@ -127,7 +127,7 @@ impl Endpoints {
             taken.push(match wanted {
                 // Don't claim an address that the bridge already has. Weave Net's `/expose` route may have added
                 // one that the allocator would refuse.
-                Wanted::Exact(address)
+                WantedAddress::Exact(address)
                     if request.purpose != AddressUse::Expose && exposed.contains(address) =>
                 {
                     *address
@@ -142,12 +142,7 @@ impl Endpoints {
             for address in &*taken {
                 control
                     .node
-                    .add_name(
-                        (&OWNER.into(), None),
-                        address.ip(),
-                        name,
-                        IfRemoved::Restore,
-                    )
+                    .add_name(&OWNER.into(), None, address.ip(), name, IfRemoved::Restore)
                     .await?;
             }
         }
@@ -163,17 +158,17 @@ impl Endpoints {
             .await?)
     }
 
-    async fn take_host_address(&self, wanted: &Wanted) -> Result<IpNetwork, Error> {
+    async fn take_host_address(&self, wanted: &WantedAddress) -> Result<IpNetwork, Error> {
         wanted.check()?;
         let subnet = match wanted {
-            Wanted::Exact(address) => {
+            WantedAddress::Exact(address) => {
                 self.0
                     .claim(&OWNER.into(), *address, AddressLifetime::UntilReleased)
                     .await?;
                 return Ok(*address);
             }
-            Wanted::Network(name) => Some(self.control().subnet_of(name).await?),
-            Wanted::Any(subnet) => *subnet,
+            WantedAddress::Network(name) => Some(self.control().subnet_of(name).await?),
+            WantedAddress::Any(subnet) => *subnet,
         };
 
         self.settings().default_subnet.ok_or(Error::NoAllocation)?;
@@ -243,16 +238,16 @@ impl Endpoints {
         Ok(HostAddresses { addresses })
     }
 
-    async fn find_host_addresses(&self, wanted: &Wanted) -> Result<Vec<IpNetwork>, Error> {
+    async fn find_host_addresses(&self, wanted: &WantedAddress) -> Result<Vec<IpNetwork>, Error> {
         let node = &self.control().node;
         let subnets = match wanted {
-            Wanted::Exact(address) => {
+            WantedAddress::Exact(address) => {
                 // Validate only loosely, so that otherwise unusable addresses left by Weave Net can be removed.
                 usable::server(address.ip())?;
                 return Ok(vec![*address]);
             }
-            Wanted::Any(subnet) => vec![*subnet],
-            Wanted::Network(name) => {
+            WantedAddress::Any(subnet) => vec![*subnet],
+            WantedAddress::Network(name) => {
                 // A partition can leave several networks with one name.
                 let networks = node.networks();
                 let subnets: Vec<_> = networks

@@ -45,7 +45,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-pub use attach::{AttachOutcome, InterfaceRequest, InvalidRequest, Wanted};
+pub use attach::{AttachOutcome, InterfaceRequest, InvalidRequest, WantedAddress};
 use control::ControlPlane;
 pub use error::Error;
 pub use files::{ContainerFiles, on_host};

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use weave_types::address::{IpNetwork, ipv4};
 use weave_types::network::{self, NetworkName, NetworkStanding, Networks};
 
-use crate::{Assigned, Error, Record, Wanted};
+use crate::{Assigned, Error, Record, WantedAddress};
 
 /// Returns the name of the network that an address is on.
 pub(crate) fn name_at(networks: &Networks, ip: IpAddr) -> Option<&NetworkName> {
@@ -42,7 +42,7 @@ fn display_name(name: Option<&NetworkName>) -> String {
         .to_owned()
 }
 
-impl Wanted {
+impl WantedAddress {
     /// Returns the named network that the request currently resolves to.
     pub(crate) fn network(&self, networks: &Networks) -> Option<NetworkName> {
         match self {
@@ -81,14 +81,16 @@ impl Record {
     }
 
     /// Returns the addresses that fulfil a request for a certain address, subnet or network.
-    pub(crate) fn fulfilling(&self, wanted: &Wanted) -> Vec<Assigned> {
+    pub(crate) fn fulfilling(&self, wanted: &WantedAddress) -> Vec<Assigned> {
         self.addresses
             .iter()
             .copied()
             .filter(|own| match wanted {
-                Wanted::Exact(address) => own.cidr == *address,
-                Wanted::Any(subnet) => ipv4(&[own.cidr]).any(|own| Some(own.network()) == *subnet),
-                Wanted::Network(name) => self.network_of(own.cidr) == Some(name),
+                WantedAddress::Exact(address) => own.cidr == *address,
+                WantedAddress::Any(subnet) => {
+                    ipv4(&[own.cidr]).any(|own| Some(own.network()) == *subnet)
+                }
+                WantedAddress::Network(name) => self.network_of(own.cidr) == Some(name),
             })
             .collect()
     }
@@ -140,7 +142,11 @@ mod tests {
     #[test]
     fn names_subnets_and_addresses_can_lead_to_a_named_network() {
         let networks = table("shop", NetworkStanding::Active);
-        let may_be_named = |text: &str| text.parse::<Wanted>().unwrap().may_be_named(&networks);
+        let may_be_named = |text: &str| {
+            text.parse::<WantedAddress>()
+                .unwrap()
+                .may_be_named(&networks)
+        };
 
         for text in [
             "network:any",

@@ -399,7 +399,7 @@ impl ClusterEntryMode {
 
         let Self::Join(token) = self else {
             let recovery = SecretKey::generate();
-            let roster = Roster::create(&recovery, (key.public(), host))
+            let roster = Roster::create(&recovery, key.public(), host)
                 .ok_or_else(|| Failure::error("The nickname is not valid."))?;
             save_credentials(options, &key, roster)?;
             print_recovery_key(&recovery);

@@ -190,7 +190,7 @@ mod tests {
             roster.with([line.as_str()].into_iter()).unwrap()
         };
 
-        let created = Roster::create(&recovery, (admin.public(), host(1))).unwrap();
+        let created = Roster::create(&recovery, admin.public(), host(1)).unwrap();
         let before = add(
             &created,
             RosterStatement::admit_member(member.public(), host(2)),

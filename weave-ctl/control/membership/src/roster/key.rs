@@ -268,6 +268,19 @@ impl SecretKey {
     ///
     /// # Panics
     /// If JSON cannot represent the type of `value`, such as a map whose keys are tuples.
+    ///
+    /// # Examples
+    /// ```
+    /// use weave_membership::roster::{SecretKey, SignaturePurpose};
+    ///
+    /// let key = SecretKey::generate();
+    /// let line = key.sign(SignaturePurpose::Policy, &serde_json::json!({ "name": "web" }));
+    /// assert_eq!(SignaturePurpose::Policy.signer(&line), Some(key.public()));
+    ///
+    /// // The signature is invalid for another purpose, and for a changed line.
+    /// assert_eq!(SignaturePurpose::Roster.signer(&line), None);
+    /// assert_eq!(SignaturePurpose::Policy.signer(&line.replace("web", "db")), None);
+    /// ```
     #[must_use]
     pub fn sign(&self, purpose: SignaturePurpose, value: &impl Serialize) -> String {
         let mut signed = serde_json::to_string(value)

@@ -310,23 +310,24 @@ impl TryFrom<Vec<String>> for Roster {
 }
 
 impl Roster {
-    /// Creates the roster of a cluster that accepts no password, with one admin. Returns `None` if
-    /// the admin's nickname is invalid.
+    /// Creates the roster of a cluster that accepts no password, with one admin: `host`, which has
+    /// `key`. Returns `None` if the admin's nickname is invalid.
     #[must_use]
-    pub fn create(recovery: &SecretKey, admin: (PublicKey, Applicant)) -> Option<Self> {
+    pub fn create(recovery: &SecretKey, key: PublicKey, host: Applicant) -> Option<Self> {
         let keeps = BTreeSet::new();
-        Self::create_with(recovery, admin, Some(RosterStatement::Lock { keeps }))
+        Self::create_with(recovery, key, host, Some(RosterStatement::Lock { keeps }))
     }
 
     /// Like [`Self::create`], for a running cluster whose other hosts have no keys yet.
     #[must_use]
-    pub fn create_unlocked(recovery: &SecretKey, admin: (PublicKey, Applicant)) -> Option<Self> {
-        Self::create_with(recovery, admin, None)
+    pub fn create_unlocked(recovery: &SecretKey, key: PublicKey, host: Applicant) -> Option<Self> {
+        Self::create_with(recovery, key, host, None)
     }
 
     fn create_with(
         recovery: &SecretKey,
-        (key, host): (PublicKey, Applicant),
+        key: PublicKey,
+        host: Applicant,
         lock: Option<RosterStatement>,
     ) -> Option<Self> {
         let mut statements = vec![

@@ -71,7 +71,7 @@ fn large_revocation(number: u8) -> String {
 
 /// Returns a cluster with the admins 1 and 2, and the members 3 and 4, which 1 and 2 have admitted.
 fn cluster() -> Roster {
-    let created = Roster::create(&secret(ROOT), (key(1), host(1))).unwrap();
+    let created = Roster::create(&secret(ROOT), key(1), host(1)).unwrap();
     plus(
         &created,
         &[&admit(1, 2, true), &admit(1, 3, false), &admit(2, 4, false)],
@@ -123,7 +123,7 @@ fn a_nickname_that_is_too_long_or_controls_a_terminal_is_refused() {
             ..host(1)
         };
         assert_eq!(
-            Roster::create(&secret(ROOT), (key(1), creator)).is_some(),
+            Roster::create(&secret(ROOT), key(1), creator).is_some(),
             is_valid
         );
     }

@@ -270,7 +270,7 @@ impl Node {
         };
         self.ask_allocator(time, id, timing, |allocator, out| {
             let subnet = subnet.unwrap_or(allocator.default_subnet());
-            allocator.allocate_preferring(out, id, &owner, (subnet, preference), kind);
+            allocator.allocate_preferring(out, id, &owner, subnet, preference, kind);
         })
     }
 

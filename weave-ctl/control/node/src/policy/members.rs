@@ -278,10 +278,8 @@ impl PolicyMembers {
         records.credible_endpoints(
             context.time.unix_ms,
             self.standing(context),
-            (
-                |address| self.owner(context, address),
-                self.allowed.as_deref(),
-            ),
+            |address| self.owner(context, address),
+            self.allowed.as_deref(),
             counts,
         )
     }

@@ -390,7 +390,7 @@ impl HostTrust {
             }
         };
 
-        let roster = Roster::create_unlocked(recovery, (key, self.own.clone()))
+        let roster = Roster::create_unlocked(recovery, key, self.own.clone())
             .ok_or("the nickname is not valid")?;
         self.unsent = self.replace(roster);
         Ok(().into())
@@ -661,7 +661,7 @@ mod tests {
         let [recovery, admin, first, second] =
             [1, 2, 3, 4].map(|seed| SecretKey::from(Hex([seed; 32])));
         let mesh = mesh_of(applicant(2, "admin").name, "admin");
-        let roster = Roster::create(&recovery, (admin.public(), applicant(2, "admin"))).unwrap();
+        let roster = Roster::create(&recovery, admin.public(), applicant(2, "admin")).unwrap();
 
         let roster = revoke(&admit_db(&roster, &recovery, &first), &recovery, &first);
         assert_eq!(find(&roster, &mesh, "db"), Ok(first.public()));
@@ -685,7 +685,7 @@ mod tests {
         let [recovery, victim, attacker] = [1, 2, 3].map(|seed| SecretKey::from(Hex([seed; 32])));
         let [victim_name, name] = [2, 3].map(|number| PeerName::from_u64(number).unwrap());
         let find_beside = |joined_as: &str, announced: &str, text: &str| {
-            let roster = Roster::create(&recovery, (victim.public(), applicant(2, "db"))).unwrap();
+            let roster = Roster::create(&recovery, victim.public(), applicant(2, "db")).unwrap();
             let admission =
                 RosterStatement::admit_member(attacker.public(), applicant(3, joined_as));
             let roster = add(&roster, &recovery, &admission);

@@ -153,7 +153,8 @@ impl WeavePeer {
                 session: session.id,
                 hop: path.next_hop(dst),
                 packet: heartbeat::packet(
-                    (dst.get(), src.get()),
+                    dst.get(),
+                    src.get(),
                     session.token(payload),
                     size.into(),
                     kind,

@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn frame_lengths_above_16_bits_wrap() {
-        let bytes = crate::heartbeat::packet((1, 2), UID, 65535, 0);
+        let bytes = crate::heartbeat::packet(1, 2, UID, 65535, 0);
         assert_eq!(bytes[30..32], [0, 13]);
 
         let mut path = HeartbeatPath::new(at(0.0), UID, ADDRESS);

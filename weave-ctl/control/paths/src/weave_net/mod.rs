@@ -160,11 +160,12 @@ impl WeaveNetAdapter {
         now: Now,
         mesh: &Mesh,
         conn: ConnId,
-        (index, tag): (u8, u8),
+        index: u8,
+        tag: u8,
         data: &[u8],
     ) {
         if let Some(neighbour) = self.neighbours.get_mut(&conn)
-            && let Some(bytes) = neighbour.validated_length(now, (index, tag), data)
+            && let Some(bytes) = neighbour.validated_length(now, index, tag, data)
         {
             self.kernel(KernelCommand::Carries(SessionId::Connection(conn), bytes));
         }
@@ -311,13 +312,18 @@ impl WeaveNetAdapter {
                 mesh.short_id_of(self.config.name),
             ) {
                 (Some(path), Some(dst), Some(src)) => {
-                    let ids = (dst.get(), src.get());
                     let uid = neighbour.switch.conn_uid();
                     self.out.push(PathOutput::Command(PathCommand::Heartbeat {
                         session,
                         hop: path.next_hop(dst),
                         // The heartbeat has the maximum size, so that it also tests the MTU.
-                        packet: crate::heartbeat::packet(ids, uid, neighbour.mtu(mtu), 0),
+                        packet: crate::heartbeat::packet(
+                            dst.get(),
+                            src.get(),
+                            uid,
+                            neighbour.mtu(mtu),
+                            0,
+                        ),
                     }));
                 }
                 (Some(_), None, _) => neighbour.problem = Some(Fallback::NoShortId),

@@ -287,13 +287,14 @@ impl WeaveNetNeighbour {
     pub(crate) fn validated_length(
         &mut self,
         now: Now,
-        message: (u8, u8),
+        index: u8,
+        tag: u8,
         data: &[u8],
     ) -> Option<u32> {
         /// Interval at which the same length is reported again.
         const INTERVAL: Duration = Duration::from_secs(2);
 
-        let mtu = self.switch.acknowledged_mtu(message, data)?;
+        let mtu = self.switch.acknowledged_mtu(index, tag, data)?;
         self.switch.fastdp().filter(|path| !path.usable())?;
 
         let bytes = u32::from(mtu) + u32::from(self.headers().mtu_overhead());

@@ -204,7 +204,7 @@ impl OverlaySwitch {
     }
 
     /// Returns the overlay MTU, in bytes, if a control message acknowledges a test of it on sleeve.
-    pub(crate) fn acknowledged_mtu(&self, (index, tag): (u8, u8), data: &[u8]) -> Option<u16> {
+    pub(crate) fn acknowledged_mtu(&self, index: u8, tag: u8, data: &[u8]) -> Option<u16> {
         self.sleeve
             .as_ref()
             .filter(|(at, _)| (*at, tag) == (index, forwarder::CONTROL_MTU))?;
@@ -391,7 +391,7 @@ impl OverlaySwitch {
             };
         }
 
-        if let Some(mtu) = self.acknowledged_mtu((index, tag), data) {
+        if let Some(mtu) = self.acknowledged_mtu(index, tag, data) {
             self.liveness.on_acknowledged(mtu);
         }
 

@@ -117,13 +117,14 @@ impl ConnectionContext {
         remote: SocketAddr,
     ) -> ConnectionTaskEvent {
         let ours = self.handshake_config_for(&stream, remote);
-        let passwords = both(ours.passwords.as_ref());
+        let (password, previous) = both(ours.passwords.as_ref());
         let credentials = ours.credentials.as_deref();
 
         match weave_transport::negotiate(
             stream,
             &ours.features,
-            passwords,
+            password,
+            previous,
             credentials,
             ours.node_key.as_ref(),
             weave_transport::Direction::Inbound,

@@ -126,7 +126,8 @@ impl ConnectionContext {
             match weave_transport::negotiate(
                 stream,
                 &ours,
-                (password, None),
+                password,
+                None,
                 credentials,
                 handshake_config.node_key.as_ref(),
                 weave_transport::Direction::Outbound,

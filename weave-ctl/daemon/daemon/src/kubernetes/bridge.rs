@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use weave_api_types::v1::addresses::AddressUse;
 use weave_endpoints::host::AddHostAddresses;
-use weave_endpoints::{Endpoints, Wanted};
+use weave_endpoints::{Endpoints, WantedAddress};
 use weave_firewall::expose::Masquerade;
 
 /// Maximum wait for an address, after which the caller reports the problem and tries again.
@@ -29,7 +29,7 @@ pub(super) async fn expose(words: &[String], endpoints: &Endpoints) -> Result<()
 
 /// Parses `WEAVE_EXPOSE_IP` as arguments of `weave expose`, because Weave Net passes the variable
 /// to that command.
-fn parse(words: &[String]) -> Result<(Vec<Wanted>, Masquerade)> {
+fn parse(words: &[String]) -> Result<(Vec<WantedAddress>, Masquerade)> {
     let mut wanted = Vec::new();
     let mut masquerade = Masquerade::On;
     let mut words = words.iter();
@@ -41,14 +41,14 @@ fn parse(words: &[String]) -> Result<(Vec<Wanted>, Masquerade)> {
                 words.next().context("-h needs a name")?;
             }
             address => {
-                let address: Wanted = address.parse()?;
+                let address: WantedAddress = address.parse()?;
                 address.check()?;
                 wanted.push(address);
             }
         }
     }
     if wanted.is_empty() {
-        wanted.push(Wanted::Any(None));
+        wanted.push(WantedAddress::Any(None));
     }
     Ok((wanted, masquerade))
 }
@@ -57,16 +57,22 @@ fn parse(words: &[String]) -> Result<(Vec<Wanted>, Masquerade)> {
 mod tests {
     use super::*;
 
-    fn parsed(text: &str) -> Result<(Vec<Wanted>, Masquerade)> {
+    fn parsed(text: &str) -> Result<(Vec<WantedAddress>, Masquerade)> {
         let words: Vec<_> = text.split_whitespace().map(str::to_owned).collect();
         parse(&words)
     }
 
     #[test]
     fn the_variable_takes_the_arguments_of_expose() -> Result<()> {
-        assert_eq!(parsed("")?, (vec![Wanted::Any(None)], Masquerade::On));
+        assert_eq!(
+            parsed("")?,
+            (vec![WantedAddress::Any(None)], Masquerade::On)
+        );
 
-        let both = vec![Wanted::Any(None), Wanted::Exact("10.8.0.1/24".parse()?)];
+        let both = vec![
+            WantedAddress::Any(None),
+            WantedAddress::Exact("10.8.0.1/24".parse()?),
+        ];
         assert_eq!(
             parsed("net:default ip:10.8.0.1/24 -h node --without-masquerade")?,
             (both, Masquerade::Off)

@@ -298,7 +298,8 @@ async fn import_legacy(
         stored,
         store,
         found.ipam.as_mut(),
-        (nl, &options.config.weave_bridge),
+        nl,
+        &options.config.weave_bridge,
     )
     .await?;
 

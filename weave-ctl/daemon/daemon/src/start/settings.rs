@@ -45,7 +45,8 @@ pub(super) fn host(
 pub(super) fn node(
     options: &LaunchOptions,
     initial: &InitialPeers,
-    (passwords, host_key): (Option<Passwords>, HostKey),
+    passwords: Option<Passwords>,
+    host_key: HostKey,
     paths: &weave_paths::Config,
 ) -> weave_node::Config {
     // The node advertises only IP addresses. Host names in the option are used only in join tokens.

@@ -40,8 +40,15 @@ use probe::TestFrame;
 /// Hooks of the filters, for each [`Direction`].
 pub const HOOKS: [Hook; 2] = [Hook::PodIn, Hook::PodOut];
 
-/// A filter that checks packets after NAT: its hook, and the index and name of its interface.
-pub type Exit = (Hook, u32, String);
+/// Filter that checks packets after NAT.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Exit {
+    pub hook: Hook,
+    /// Index of the filter's interface.
+    pub ifindex: u32,
+    /// Name of the filter's interface.
+    pub name: String,
+}
 
 /// Container's port that needs the filters.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -271,11 +278,11 @@ impl Enforcer {
         }
 
         self.filters.retain(|(ifindex, hook)| {
-            HOOKS.contains(hook) || exits.iter().any(|exit| exit.1 == *ifindex)
+            HOOKS.contains(hook) || exits.iter().any(|exit| exit.ifindex == *ifindex)
         });
         exits
             .iter()
-            .try_for_each(|(hook, ifindex, name)| self.attach(*hook, *ifindex, name))
+            .try_for_each(|exit| self.attach(exit.hook, exit.ifindex, &exit.name))
     }
 
     fn attach(&mut self, hook: Hook, ifindex: u32, name: &str) -> anyhow::Result<()> {

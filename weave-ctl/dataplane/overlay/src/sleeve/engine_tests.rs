@@ -256,7 +256,7 @@ impl SleeveHost {
         }
     }
 
-    async fn wait_event(&self, (conn, event): (u64, PathEvent)) {
+    async fn wait_event(&self, conn: u64, event: PathEvent) {
         let event = (SessionId::Connection(ConnId(conn)), event);
         self.wait_for(&format!("{event:?}"), |host| {
             host.events.lock().unwrap().contains(&event)
@@ -417,20 +417,19 @@ async fn special_frames_are_reported_as_events() {
         a.send(1, SpecialFrame::Heartbeat { conn_uid })
             .await
             .unwrap();
-        b.wait_event((1, PathEvent::Heartbeat { conn_uid, from }))
+        b.wait_event(1, PathEvent::Heartbeat { conn_uid, from })
             .await;
 
         a.send(1, SpecialFrame::FragmentationTest).await.unwrap();
-        b.wait_event((1, PathEvent::FragmentationTest)).await;
+        b.wait_event(1, PathEvent::FragmentationTest).await;
 
         a.send(1, SpecialFrame::MtuTest { mtu: 1390 })
             .await
             .unwrap();
-        b.wait_event((1, PathEvent::MtuTest { mtu: 1390 })).await;
+        b.wait_event(1, PathEvent::MtuTest { mtu: 1390 }).await;
 
         a.send(1, SpecialFrame::MtuProvocation).await.unwrap();
-        a.wait_event((1, PathEvent::TooBig { path_mtu: 1500 }))
-            .await;
+        a.wait_event(1, PathEvent::TooBig { path_mtu: 1500 }).await;
 
         assert!(
             a.send(2, SpecialFrame::FragmentationTest).await.is_err(),
@@ -453,8 +452,7 @@ async fn a_smaller_path_mtu_is_reported_to_daemon_and_containers() {
         .command("ping", "-M do -c 1 -W 0.2 -s 1386 10.9.0.2")
         .await;
     assert!(!ok, "the packet exceeds the path's MTU");
-    a.wait_event((1, PathEvent::TooBig { path_mtu: 1400 }))
-        .await;
+    a.wait_event(1, PathEvent::TooBig { path_mtu: 1400 }).await;
 
     let limits = SleeveLimits {
         mtu: 1314,
@@ -729,7 +727,7 @@ async fn unencrypted_data_from_another_address_is_dropped() {
         .await
         .unwrap();
     let from = SocketAddr::new(moved, PORT);
-    b.wait_event((1, PathEvent::Heartbeat { conn_uid: 5, from }))
+    b.wait_event(1, PathEvent::Heartbeat { conn_uid: 5, from })
         .await;
 }
 

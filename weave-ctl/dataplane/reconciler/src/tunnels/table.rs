@@ -41,16 +41,27 @@ impl TunnelOwner {
     }
 }
 
-/// Identifies the tunnel that a next hop uses: the peer's address with the UDP port of outbound VXLAN,
-/// and the slot, which numbers the tunnels to that address.
-pub(crate) type Selector = (SocketAddr, u16);
+/// Identifies the tunnel that a next hop uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Selector {
+    /// Address of the peer, with the UDP port of outbound VXLAN.
+    pub(super) remote: SocketAddr,
+    /// Number of the tunnel among those to that address.
+    pub(super) slot: u16,
+}
+
+impl Selector {
+    pub(super) fn new(remote: SocketAddr, slot: u16) -> Self {
+        Self { remote, slot }
+    }
+}
 
 /// Returns the selector of the tunnel for an encrypted next hop.
 pub(crate) fn selector_of(hop: &NextHop) -> Selector {
-    (
-        SocketAddr::new(ip_addr(hop.remote_ip), hop.port),
-        hop.tunnel,
-    )
+    Selector {
+        remote: SocketAddr::new(ip_addr(hop.remote_ip), hop.port),
+        slot: hop.tunnel,
+    }
 }
 
 /// Identity of a tunnel's peer, as far as the kernel records it.
@@ -108,13 +119,13 @@ impl Tunnel {
             .iter()
             .filter(|state| state.direction == Direction::In)
             .map(|state| state.remote)
-            .chain([self.selector.0])
+            .chain([self.selector.remote])
             .collect()
     }
 
     /// Returns the policies that the tunnel needs, each with the SPI that it selects, or 0.
     pub(super) fn policies(&self) -> Vec<(EspPolicy, u32)> {
-        let (remote, slot) = self.selector;
+        let Selector { remote, slot } = self.selector;
         let policy = |remote, packets| EspPolicy { remote, packets };
 
         let mut policies = vec![(policy(remote, PolicyScope::Stray), 0)];
@@ -131,7 +142,7 @@ impl Tunnel {
     fn peer(&self) -> TunnelPeer {
         let short_id = self.states.iter().find_map(|state| state.short_id);
         short_id.map_or(
-            TunnelPeer::Address(self.selector.0.ip()),
+            TunnelPeer::Address(self.selector.remote.ip()),
             TunnelPeer::ShortId,
         )
     }
@@ -159,23 +170,27 @@ impl TunnelTable {
 
         let mut tunnels = BTreeMap::new();
         for state in states {
-            entry(&mut tunnels, (state.remote, state.slot))
+            entry(&mut tunnels, Selector::new(state.remote, state.slot))
                 .states
                 .push(state);
         }
         for (policy, spi) in policies {
             if let PolicyScope::Out { slot, lane } = policy.packets {
-                entry(&mut tunnels, (policy.remote, slot))
+                entry(&mut tunnels, Selector::new(policy.remote, slot))
                     .spis
                     .insert(lane, spi);
             } else {
                 // An empty tunnel ensures that such a policy is deleted if no other needs it.
-                entry(&mut tunnels, (policy.remote, 0));
+                entry(&mut tunnels, Selector::new(policy.remote, 0));
             }
         }
 
         Self {
-            last_slot: tunnels.keys().map(|(_, slot)| *slot).max().unwrap_or(0),
+            last_slot: tunnels
+                .keys()
+                .map(|selector| selector.slot)
+                .max()
+                .unwrap_or(0),
             tunnels: tunnels.into_values().collect(),
         }
     }
@@ -186,8 +201,8 @@ impl TunnelTable {
         let taken: BTreeSet<u16> = self
             .tunnels
             .iter()
-            .filter(|tunnel| tunnel.selector.0 == remote)
-            .map(|tunnel| tunnel.selector.1)
+            .filter(|tunnel| tunnel.selector.remote == remote)
+            .map(|tunnel| tunnel.selector.slot)
             .collect();
 
         let mut slots = (self.last_slot + 1..SLOTS).chain(1..=self.last_slot);
@@ -199,7 +214,7 @@ impl TunnelTable {
     pub(super) fn is_address_taken(&self, remote: SocketAddr, peer: PeerName) -> bool {
         self.tunnels
             .iter()
-            .filter(|tunnel| tunnel.selector == (remote, 0))
+            .filter(|tunnel| tunnel.selector == Selector::new(remote, 0))
             .filter_map(|tunnel| tunnel.session.as_ref())
             .any(|session| session.peer != peer)
     }
@@ -303,7 +318,7 @@ mod tests {
         table
             .tunnels
             .iter()
-            .map(|tunnel| tunnel.selector.1)
+            .map(|tunnel| tunnel.selector.slot)
             .collect()
     }
 
@@ -311,7 +326,7 @@ mod tests {
     fn a_next_hop_retains_all_tunnels_of_its_peer_and_no_others() {
         let mut table = adopted(&[(1, 7), (2, 7), (3, 8)]);
 
-        table.expire(GRACE, &[(REMOTE, 1)].into(), Duration::ZERO);
+        table.expire(GRACE, &[Selector::new(REMOTE, 1)].into(), Duration::ZERO);
         assert_eq!(slots(&table), [1, 2]);
 
         table.expire(GRACE + GRACE / 2, &BTreeSet::new(), GRACE);
@@ -326,16 +341,20 @@ mod tests {
         let mut table = adopted(&[(1, 7), (2, 7)]);
         table.tunnels[1].closed_at = 2 * GRACE;
 
-        table.expire(2 * GRACE, &[(REMOTE, 2)].into(), GRACE);
+        table.expire(2 * GRACE, &[Selector::new(REMOTE, 2)].into(), GRACE);
         assert_eq!(slots(&table), [2]);
     }
 
     #[test]
     fn a_next_hop_does_not_retain_a_replaced_tunnel_in_slot_zero() {
         let mut table = adopted(&[(0, 7)]);
-        let hops = [(REMOTE, 0)].into();
+        let hops = [Selector::new(REMOTE, 0)].into();
 
-        table.take_over(GRACE, (REMOTE, 0), TunnelOwner::WeaveNet(ConnId(u64::MIN)));
+        table.take_over(
+            GRACE,
+            Selector::new(REMOTE, 0),
+            TunnelOwner::WeaveNet(ConnId(u64::MIN)),
+        );
         table.expire(GRACE, &hops, GRACE);
         assert_eq!(slots(&table), [0]);
 
@@ -358,7 +377,7 @@ mod tests {
             Some(1)
         );
 
-        full.expire(Now::ZERO, &[(REMOTE, 1)].into(), GRACE);
+        full.expire(Now::ZERO, &[Selector::new(REMOTE, 1)].into(), GRACE);
         assert_eq!(slots(&full).len(), 1 + MAX_UNUSED);
         assert_eq!(slots(&full)[0], 1);
     }

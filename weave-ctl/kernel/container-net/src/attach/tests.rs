@@ -261,8 +261,8 @@ async fn errors_name_the_cause() {
 async fn detaching_keeps_the_other_addresses_of_a_subnet() {
     let nl = host().await;
     let ns = new_netns();
-    let held = ["10.2.1.1/24", "10.2.1.2/24", "10.32.0.1/12"];
-    attach(&nl, &request(&ns, "vethwepl1", &held))
+    let assigned = ["10.2.1.1/24", "10.2.1.2/24", "10.32.0.1/12"];
+    attach(&nl, &request(&ns, "vethwepl1", &assigned))
         .await
         .unwrap();
     let shown = || async {
@@ -275,7 +275,8 @@ async fn detaching_keeps_the_other_addresses_of_a_subnet() {
     for l in &mut left {
         l.sort_unstable();
     }
-    // By default the kernel removes the other addresses of a subnet together with the first one.
+    // 10.2.1.2 must survive, although by default the kernel removes all addresses of a subnet
+    // together with the first one.
     assert_eq!(left, [cidrs(&["10.2.1.2/24", "10.32.0.1/12"])]);
 }
 
@@ -422,7 +423,7 @@ async fn the_alias_contains_the_assigned_addresses() {
     assert!(!ip(&ns, "addr show evil0").await.contains("10.2.2.1"));
 }
 
-/// The container starts with IPv6 turned off, as it does with Docker.
+/// The container starts with IPv6 turned off, as under Docker, so attaching must turn it on.
 #[tokio::test]
 #[ignore = "needs root"]
 async fn containers_get_ipv6_addresses_derived_from_their_ipv4_addresses() {

@@ -1,6 +1,6 @@
-//! Opens the namespace behind a port. The kernel has no call for that, so the namespaces of
-//! processes are tried, the newest first. A starting container is thus found at once, however many
-//! others there are.
+//! Opens the network namespace behind a bridge port, given its namespace ID. The kernel has no call
+//! for that, so this module tries the namespaces of all processes, newest first. A starting
+//! container is therefore found at once, however many others there are.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,11 +14,12 @@ use weave_netlink::netns::NetnsId;
 use weave_netlink::netns::path_of_pid;
 use weave_netlink::{Netlink, Netns, raw_netlink};
 
-/// Files of the namespaces that searches have passed. None is kept open.
+/// Finds namespaces by ID, and caches the path of each namespace that a search comes across. No
+/// namespace is kept open.
 #[derive(Default)]
 pub struct NamespaceFinder {
     by_nsid: BTreeMap<i32, PathBuf>,
-    /// Whether a search has passed all namespaces.
+    /// Whether a search has visited all namespaces, so that an ID missing from the cache is unused.
     is_complete: bool,
 }
 
@@ -29,7 +30,8 @@ impl NamespaceFinder {
         match self.by_nsid.get(&nsid).map(|path| Netns::open(path)) {
             Some(Ok(ns)) if nl.nsid_of(&ns).await.ok() == Some(Some(nsid)) => return Some(ns),
             None if self.is_complete => return None,
-            // Only that process may have ended.
+            // The cached path may belong to a process that has ended while its container lives on,
+            // so forget it and search again.
             _ => self.by_nsid.remove(&nsid),
         };
 
@@ -57,11 +59,16 @@ impl NamespaceFinder {
 
         let mut seen = BTreeSet::new();
         for path in processes.chain(super::named().map(|(_, path)| path)) {
-            if fs::metadata(&path).is_ok_and(|file| !seen.contains(&NetnsId::of(&file)))
-                && let Ok(ns) = Netns::open(&path)
-                && seen.insert(ns.id())
-                && let Some(nsid) = nsid_of(&socket, &ns)
-            {
+            let is_new = fs::metadata(&path).is_ok_and(|file| !seen.contains(&NetnsId::of(&file)));
+            if !is_new {
+                continue;
+            }
+            let Ok(ns) = Netns::open(&path) else {
+                continue;
+            };
+
+            let is_first_visit = seen.insert(ns.id());
+            if is_first_visit && let Some(nsid) = nsid_of(&socket, &ns) {
                 self.by_nsid.insert(nsid, path);
                 if nsid == wanted {
                     return Some(ns);
@@ -74,8 +81,7 @@ impl NamespaceFinder {
     }
 }
 
-/// As [`Netlink::nsid_of`], for a thread that may block. The numbers are from
-/// `linux/net_namespace.h`.
+/// A blocking version of [`Netlink::nsid_of`]. The constants are from `linux/net_namespace.h`.
 fn nsid_of(socket: &Socket, ns: &Netns) -> Option<i32> {
     const NETNSA_NSID: u16 = 1;
     const NETNSA_FD: u16 = 3;

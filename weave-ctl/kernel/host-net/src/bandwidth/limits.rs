@@ -1,4 +1,8 @@
-//! Rates and burst sizes, and their notation, which is that of tc(8).
+//! Rates and burst sizes of bandwidth limits, written in the notation of tc(8).
+//!
+//! `BandwidthLimit` is the limit for one direction, and `BandwidthLimits` combines both directions
+//! of a container's interface. This module parses and validates what the user enters, formats it
+//! for display, and encodes it for storage in an alternative name of the container's port.
 
 use std::fmt;
 
@@ -19,21 +23,21 @@ const MIN_RATE: u64 = 1_000;
 const MAX_RATE: u64 = 1_000_000_000_000_000;
 /// Largest burst in bytes.
 const MAX_BURST: u64 = 1 << 30;
-/// Default burst size, in milliseconds of traffic at the full rate. With 25 ms a busy host stays 7
-/// % below the rate.
+/// Default burst size, in milliseconds of traffic at the full rate. A burst of 25 ms is too small:
+/// it leaves the throughput on a busy host 7% below the configured rate.
 const BURST_MS: u64 = 100;
-/// Rate that removes a limit.
+/// The word that a user gives instead of a rate to remove a limit.
 const NONE: &str = "none";
 
-/// Rate or burst that cannot be used.
+/// The reason why a rate or burst size was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidLimit {
-    /// The text is no rate.
+    /// The text cannot be parsed as a rate.
     #[error(
         "invalid rate {0:?}: expected a number with kbit, mbit or gbit, such as 100mbit, or {NONE}"
     )]
     Rate(String),
-    /// The text is no size.
+    /// The text cannot be parsed as a burst size.
     #[error("invalid burst {0:?}: expected a number with b, kb or mb, such as 1mb")]
     Burst(String),
     /// The rate is too low or too high.
@@ -44,12 +48,12 @@ pub enum InvalidLimit {
     BurstOutOfRange,
 }
 
-/// Limit of one direction.
+/// The bandwidth limit for one direction of traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BandwidthLimit {
     /// Bits per second, including Ethernet headers; 0 for no limit.
     pub(super) rate: u64,
-    /// Bytes that may pass at once after a pause; 0 for a size that suits the rate.
+    /// Bytes that may pass at once after a pause; 0 derives the size from the rate.
     pub(super) burst: u64,
 }
 
@@ -57,7 +61,7 @@ impl BandwidthLimit {
     /// Creates a limit from bits per second (0: unlimited) and a burst in bytes (0: default).
     ///
     /// # Errors
-    /// A message for the user if a value is out of range.
+    /// Fails if the rate or the burst is out of range.
     pub fn new(rate: u64, burst: u64) -> Result<Self, InvalidLimit> {
         if rate == 0 {
             return Ok(Self::default());
@@ -76,11 +80,19 @@ impl BandwidthLimit {
         self.rate != 0
     }
 
-    /// Returns the burst that suits the rate, in bytes.
+    /// Returns the burst size to use if the user has given none, in bytes.
     pub(super) fn default_burst(self) -> u64 {
         self.rate / 8 * BURST_MS / 1000
     }
 
+    /// Parses the next two fields of an encoded limit as a rate and a burst size.
+    fn decode<'a>(fields: &mut impl Iterator<Item = &'a str>) -> Option<Self> {
+        let rate = fields.next()?.parse().ok()?;
+        let burst = fields.next()?.parse().ok()?;
+        Self::new(rate, burst).ok()
+    }
+
+    /// Formats each value that is set as a word such as `rate=100mbit`, preceded by `prefix`.
     fn words(self, prefix: &str) -> impl Iterator<Item = String> {
         let values = [
             ("rate", self.rate, BIT_UNITS),
@@ -104,7 +116,7 @@ impl BandwidthLimits {
     /// Parses a rate (`100mbit`, or `none`) and a burst (`1mb`), which apply to each direction.
     ///
     /// # Errors
-    /// A message for the user with the expected notation.
+    /// Fails if a value is malformed or out of range. The error explains what is expected.
     pub fn parse(rate: &str, burst: Option<&str>) -> Result<Self, InvalidLimit> {
         if rate == NONE {
             return Ok(Self::default());
@@ -137,7 +149,7 @@ impl BandwidthLimits {
             .all(|limit| limit.burst <= limit.default_burst())
     }
 
-    /// Returns `RATE-BURST-RATE-BURST`, ingress first.
+    /// Encodes the limits as `RATE-BURST-RATE-BURST`, with the ingress limit first.
     pub(super) fn encode(self) -> String {
         let Self { ingress, egress } = self;
         format!(
@@ -148,16 +160,16 @@ impl BandwidthLimits {
 
     /// Parses the result of [`BandwidthLimits::encode`].
     pub(super) fn decode(text: &str) -> Option<Self> {
-        let mut numbers = text.split('-').map(|number| number.parse().ok());
-        let mut next = || BandwidthLimit::new(numbers.next()??, numbers.next()??).ok();
+        let mut fields = text.split('-');
         Some(Self {
-            ingress: next()?,
-            egress: next()?,
+            ingress: BandwidthLimit::decode(&mut fields)?,
+            egress: BandwidthLimit::decode(&mut fields)?,
         })
     }
 }
 
-/// `rate=100mbit burst=1mb`; with the prefixes `ingress-` and `egress-` if the directions differ.
+/// Formats the limits as `rate=100mbit burst=1mb`. If the two directions differ, each word is
+/// prefixed with `ingress-` or `egress-`.
 impl fmt::Display for BandwidthLimits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let words: Vec<String> = if self.ingress == self.egress {
@@ -206,6 +218,7 @@ mod tests {
             ("none", None, ""),
         ] {
             let limits = BandwidthLimits::parse(rate, burst).unwrap();
+
             assert_eq!(limits.to_string(), shown);
             assert_eq!(BandwidthLimits::decode(&limits.encode()), Some(limits));
         }
@@ -226,6 +239,7 @@ mod tests {
         ] {
             assert!(BandwidthLimits::parse(rate, None).is_err(), "{rate}");
         }
+
         for burst in ["", "0kb", "1mbit", "2gb"] {
             assert!(
                 BandwidthLimits::parse("1mbit", Some(burst)).is_err(),

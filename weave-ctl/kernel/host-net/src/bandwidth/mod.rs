@@ -13,11 +13,10 @@
 //!
 //! # Limits and the fast path
 //!
-//! Bandwidth limits are token buckets of the kernel
-//! (`weave-ctl/kernel/host-net/src/bandwidth/mod.rs`). The BPF programs check the frames of a
-//! limited port as usual, but leave them to the bridge, because a redirection would bypass the
-//! queues. The mark for this is in the entry of the MAC address, so other containers need no
-//! additional lookup.
+//! The BPF programs check the frames of a limited port as usual, but then let the bridge forward
+//! them, because redirecting them would bypass the token buckets. The flag that requests this is
+//! part of the BPF map entry for the container's MAC address, so containers without a limit pay
+//! for no additional lookup.
 
 mod limits;
 pub(crate) mod tc;
@@ -72,18 +71,18 @@ pub fn is_ifb(link: &Link) -> bool {
 /// Sets, changes or removes the limits of the host end of a container's interface.
 ///
 /// # Errors
-/// If the kernel refuses. The previous limits then stay.
+/// Fails if the kernel rejects the change. The previous limits then remain in effect.
 pub async fn set(nl: &Netlink, port: &Link, limits: BandwidthLimits) -> Result<(), NetError> {
     if limits == port.bandwidth() {
         return Ok(());
     }
 
     let action = format!("store the bandwidth limit of {}", port.name);
-    // The daemon repairs what the name describes, so the name may exist only while its qdiscs and
-    // filters do.
+    // The daemon restores any limit that it finds in an alternative name. So add the name only
+    // after the qdiscs and filters exist, and remove it before they are deleted.
     if limits.is_set() {
         if let Err(error) = install(nl, port, limits).await {
-            // The first error is reported.
+            // Try to restore the previous limits, but report the original error even if that fails.
             let _ = install(nl, port, port.bandwidth()).await;
             return Err(error);
         }
@@ -102,8 +101,8 @@ pub async fn set(nl: &Netlink, port: &Link, limits: BandwidthLimits) -> Result<(
     Ok(())
 }
 
-/// Creates the token buckets, IFB device and redirection that the limits need, and removes the
-/// others.
+/// Creates the token buckets, IFB device and redirection that `limits` requires, and removes any
+/// of them that are no longer needed.
 async fn install(nl: &Netlink, port: &Link, limits: BandwidthLimits) -> Result<(), NetError> {
     let guest = match port.peer_nsid.zip(port.peer) {
         Some((nsid, index)) => nl.link_in(nsid, index).await?,
@@ -121,7 +120,7 @@ async fn install(nl: &Netlink, port: &Link, limits: BandwidthLimits) -> Result<(
 
     let found = nl.find_link(&ifb_name(port)).await?;
     if found.is_none() || !limits.egress.is_set() {
-        // A redirection to a deleted device drops all frames.
+        // Remove the redirection first, because it would drop all frames once its IFB device is gone.
         tc::remove_redirection(nl, port).await?;
     }
 
@@ -149,11 +148,12 @@ async fn create_ifb(nl: &Netlink, name: &str) -> Result<Link, NetError> {
     nl.link(name).await
 }
 
-/// Deletes the IFB devices of ports that no longer exist, and restores limits of which another
-/// program has removed a part. `links`: all devices. Returns the names of the restored ports.
+/// Deletes the IFB devices of ports that no longer exist, and reinstalls limits that another
+/// program has partly removed. `links` must list all devices of the host. Returns the names of
+/// the ports whose limits were reinstalled.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// Fails if the kernel rejects a query or a change.
 pub async fn reconcile(nl: &Netlink, links: &[Link]) -> Result<Vec<String>, NetError> {
     for ifb in links.iter().filter(|link| is_ifb(link)) {
         let port = u32::from_str_radix(&ifb.name[IFB_PREFIX.len()..], 16).ok();
@@ -181,7 +181,7 @@ pub async fn reconcile(nl: &Netlink, links: &[Link]) -> Result<Vec<String>, NetE
         let is_damaged = (ingress.is_set() && !buckets.contains(&port.index))
             || (egress.is_set() && !(has_ifb && tc::has_redirection(nl, port).await?));
 
-        // The port or its limits may have been removed since `links` was read.
+        // Read the port again: it or its limits may have been removed since `links` was listed.
         if is_damaged
             && let Some(port) = nl
                 .link_by_index(port.index)

@@ -19,7 +19,7 @@ const HANDLE: TcHandle = TcHandle {
     major: 0x7765,
     minor: 0,
 };
-/// Priority of the redirection: after the filters with the BPF programs of the port.
+/// Priority of the redirection filter, chosen so that it runs after the port's BPF programs.
 const PRIORITY: u16 = 0x7770;
 /// Attributes of a token bucket filter, from `linux/pkt_sched.h`.
 const TCA_TBF_PARMS: u16 = 1;
@@ -41,8 +41,9 @@ fn message(link: &Link, parent: TcHandle, handle: TcHandle) -> TcMessage {
     message
 }
 
-/// Limits the frames that leave a device. `frame`: length of the longest frame, in bytes. The burst
-/// is raised to this length, because a token bucket drops frames that exceed its burst.
+/// Limits the rate at which frames leave a device. `frame` is the length of the longest possible
+/// frame, in bytes. The burst is raised to at least this length, because a token bucket drops
+/// frames that exceed its burst.
 pub(super) async fn set_bucket(
     nl: &Netlink,
     link: &Link,
@@ -56,8 +57,8 @@ pub(super) async fn set_bucket(
     };
     let queue = (rate * QUEUE_MS / 1000 + QUEUE_ROOM).min(MAX_QUEUE);
 
-    // `struct tc_tbf_qopt`: rate, no peak rate, queue length, and two times that the kernel
-    // computes from the burst.
+    // Build a `struct tc_tbf_qopt`: the rate, an unused peak rate, the queue length, and two
+    // durations that stay zero because the kernel computes them from the burst.
     let parameters: [&[u8]; 5] = [
         &[0, TC_LINKLAYER_ETHERNET, 0, 0, 0, 0, 0, 0],
         &saturated_u32_bytes(rate),

@@ -5,9 +5,9 @@
 //! network's gateway on this host. BPF programs carry frames between the two bridges
 //! (`weave-ebpf/src/gateway.rs`).
 //!
-//! A *link*, which is a veth too, has one end in each bridge. The end in the weave bridge gets the
-//! network's floods. The other end passes no frames, and only keeps Docker's bridge from losing its
-//! carrier.
+//! In this module, a *link* is a veth pair with one end in each bridge. The end in the weave bridge
+//! receives the network's flooded frames. The other end passes no frames, and only keeps Docker's
+//! bridge from losing its carrier.
 
 pub mod routes;
 
@@ -19,15 +19,15 @@ use weave_types::address::Cidr;
 
 use crate::bridge::{self, PortFlags};
 
-/// Link group of the bridges that weave has taken over. Firewall rules match it, so they need no
-/// names.
+/// Interface group of the Docker bridges that weave has taken over. Firewall rules match on this
+/// group, so they don't have to list the bridges by name.
 pub const GROUP: u32 = 0x7768;
-/// Name prefix of a link's end in the weave bridge. The index of Docker's bridge follows.
+/// Name prefix of the veth end in the weave bridge, followed by the index of Docker's bridge.
 const WEAVE_END: &str = "vethwegw";
-/// Name prefix of a link's end in Docker's bridge.
+/// Name prefix of the veth end in Docker's bridge.
 pub const DOCKER_END: &str = "vethwegb";
 
-/// Returns the bridge that has the address of a gateway, other than the weave bridge.
+/// Returns the bridge that has the address `gateway`, ignoring the weave bridge.
 ///
 /// # Errors
 /// If the kernel does not list the devices or their addresses.
@@ -49,15 +49,16 @@ pub async fn find(
     Ok(None)
 }
 
-/// Makes a bridge the gateway with this MAC address, and marks it as [`Link::is_gateway`].
+/// Configures Docker's bridge as the gateway of a named network, with the given MAC address.
+/// Afterwards `WeaveLink::is_gateway` is true for the bridge.
 ///
 /// # Errors
 /// If the bridge is gone, or the kernel refuses a setting.
 pub async fn take_over(nl: &Netlink, bridge: &Link, mac: Mac) -> Result<(), NetError> {
     check_name(&bridge.name)?;
 
-    // The host may have a further address of the network on the weave bridge, which this one must
-    // neither answer for nor use.
+    // The host may have another address of this network on the weave bridge. Keep Docker's bridge
+    // from answering ARP requests for that address, or using it in its own requests.
     let directory = format!("net/ipv4/conf/{}", bridge.name);
     let settings = vec![
         (format!("{directory}/arp_ignore"), "1"),
@@ -72,19 +73,19 @@ pub async fn take_over(nl: &Netlink, bridge: &Link, mac: Mac) -> Result<(), NetE
         .await
 }
 
-/// Returns the name of the link's end in the weave bridge.
+/// Returns the name of the weave bridge's end of the veth pair that leads to `bridge`.
 fn link_name(bridge: &Link) -> String {
     format!("{WEAVE_END}{:x}", bridge.index)
 }
 
-/// Returns whether a device is the end of a link that belongs in the weave bridge.
+/// Returns whether a device is the weave bridge's end of a veth pair to a gateway bridge.
 #[must_use]
 pub fn is_link(device: &Link) -> bool {
     device.is_pair() && device.name.starts_with(WEAVE_END)
 }
 
-/// Creates the link between a gateway and the weave bridge, or replaces a damaged one. Returns its
-/// end in the weave bridge.
+/// Creates the veth pair between a gateway bridge and the weave bridge, or replaces a damaged
+/// one. Returns the end in the weave bridge.
 ///
 /// `devices` are all devices of the host.
 ///
@@ -107,7 +108,7 @@ pub async fn ensure_link(
     create_link(nl, bridge, weave_bridge).await
 }
 
-/// Returns whether a link is as [`create_link`] has left it.
+/// Returns whether the veth pair still has the settings that [`create_link`] gave it.
 fn is_intact(link: &Link, bridge: &Link, weave_bridge: &Link, devices: &[Link]) -> bool {
     let is_isolated = link.port.is_some_and(|port| port.isolated);
     let other_end = devices
@@ -126,7 +127,8 @@ async fn create_link(nl: &Netlink, bridge: &Link, weave_bridge: &Link) -> Result
     let pair = LinkVeth::new(&name, &other_name).build();
     nl.create_link(&format!("create {name}"), pair).await?;
 
-    // No frame may pass from an interface that is still on Docker's bridge into the link.
+    // Turn off learning and flooding on this end, so that no frames enter the pair from interfaces
+    // that are still on Docker's bridge.
     let other_end = nl.link(&other_name).await?;
     bridge::set_max_mtu(nl, &other_end).await?;
     bridge::add_port(nl, &other_end, bridge).await?;
@@ -139,7 +141,8 @@ async fn create_link(nl: &Netlink, bridge: &Link, weave_bridge: &Link) -> Result
     nl.change_link(&format!("set bridge port options of {other_name}"), closed)
         .await?;
 
-    // The ports of the overlay are isolated too, so the link exchanges no frame with another host.
+    // Isolate the port. The overlay's ports are isolated too, so the bridge forwards no frames
+    // between this pair and other hosts.
     let flags = PortFlags {
         isolated: true,
         flood: true,
@@ -147,7 +150,8 @@ async fn create_link(nl: &Netlink, bridge: &Link, weave_bridge: &Link) -> Result
     let link = bridge::add_overlay_port(nl, &nl.link(&name).await?, weave_bridge, flags).await?;
     bridge::pin_mac(nl, &link, None, bridge.mac).await?;
 
-    // This comes last, so that a link that an interruption has left incomplete is not intact.
+    // Bring this end up last. If we are interrupted earlier, `is_intact` sees that it is down, and
+    // the incomplete pair gets replaced.
     bridge::bring_up(nl, &other_end).await?;
 
     Ok(link)

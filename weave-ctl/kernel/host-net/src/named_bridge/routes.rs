@@ -1,9 +1,9 @@
-//! Routes of a host that is on a named network twice: with the gateway, and with an address of its
-//! own on the weave bridge.
+//! Routes for a host that has two addresses on a named network: the gateway address on Docker's
+//! bridge, and an address of its own on the weave bridge.
 //!
-//! Only the weave bridge leads to other hosts, but Docker's rules for its containers expect
-//! Docker's bridge. So the subnet is routed through the former, and each of those containers
-//! through the latter.
+//! Only the weave bridge leads to other hosts, but Docker's firewall rules expect traffic for its
+//! containers on Docker's bridge. So the subnet is routed through the weave bridge, and each local
+//! Docker container gets a host route through Docker's bridge.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -14,10 +14,10 @@ use weave_netlink::link::{Link, ignore_errno};
 use weave_netlink::{NetError, Netlink, underlay};
 use weave_types::address::IpNetwork;
 
-/// Value of `proto` in `ip route`, by which a daemon recognises these routes.
+/// Routing protocol number (`proto` in `ip route`) by which the daemon recognises its own routes.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(0x77);
 
-/// Direct route of the main table.
+/// A route in the main table that leads directly to a device, without a gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostRoute {
     destination: IpNetwork,
@@ -37,8 +37,8 @@ impl HostRoute {
         }
     }
 
-    /// Returns the routes to the subnet of an address of the weave bridge. As two halves, they take
-    /// precedence over Docker's.
+    /// Returns the routes to the subnet of `own`, an address of the weave bridge. The subnet is
+    /// split into two halves, whose longer prefixes take precedence over Docker's route.
     pub fn to_subnet(own: IpNetwork, weave_bridge: u32) -> impl Iterator<Item = Self> {
         [own.network(), own.broadcast()]
             .into_iter()
@@ -87,7 +87,7 @@ impl HostRoute {
     }
 }
 
-/// Makes these the only routes of this module.
+/// Installs the `wanted` routes, and deletes all other routes that this module has added.
 ///
 /// # Errors
 /// If the kernel does not list the routes, or refuses a change.
@@ -104,8 +104,8 @@ pub async fn replace(
     }
 
     if present.is_empty() && !wanted.is_empty() {
-        // Docker's containers reach the host's own address through the weave bridge, but the way
-        // back is another one.
+        // Loosen reverse-path filtering. Docker's containers reach the host's own address through
+        // the weave bridge, but the route back to them leads through Docker's bridge.
         let loose = (
             format!("net/ipv4/conf/{}/rp_filter", weave_bridge.name),
             "2",
@@ -113,7 +113,7 @@ pub async fn replace(
         nl.ns().sysctl(vec![loose]).await?;
     }
 
-    // The routes to containers come first, so that the others never divert their traffic.
+    // Add the routes to containers first, so that the subnet routes never divert their traffic.
     let mut missing: Vec<&HostRoute> = wanted.difference(&present).collect();
     missing.sort_by_key(|route| route.source.is_some());
 

@@ -1,5 +1,5 @@
-//! The xfrm device, at which the decrypted packets of all tunnels with a slot arrive. Nothing is
-//! sent through it.
+//! The xfrm device, which receives the decrypted packets of all tunnels that have been assigned a
+//! slot (see `EspState`). Nothing is sent through this device.
 
 use netlink_packet_route::link::InfoKind;
 use rtnetlink::{LinkMessageBuilder, LinkXfrm};
@@ -11,13 +11,14 @@ use crate::bridge;
 
 /// Name of the device.
 pub const NAME: &str = "weave-esp";
-/// Number by which states refer to the device. They outlast it, and work again with a new one.
+/// Interface ID by which ESP states refer to the device. The ID is constant, so existing states
+/// work again if the device is deleted and recreated.
 pub(super) const INTERFACE_ID: u32 = REQUEST_ID;
 
 /// Creates the device if it is missing, and sets it up.
 ///
 /// # Errors
-/// If the kernel lacks `xfrm_interface`, or another device has the name.
+/// Fails if the kernel has no `xfrm_interface` module, or another device has the name.
 pub async fn ensure(nl: &Netlink) -> Result<Link, NetError> {
     if nl.find_link(NAME).await?.is_none() {
         let message = LinkMessageBuilder::<LinkXfrm>::new(NAME)
@@ -37,7 +38,7 @@ pub async fn ensure(nl: &Netlink) -> Result<Link, NetError> {
 /// Deletes the device, if it exists.
 ///
 /// # Errors
-/// If the kernel refuses.
+/// Fails if the kernel refuses to look up or delete the device.
 pub async fn remove(nl: &Netlink) -> Result<(), NetError> {
     match nl.find_link(NAME).await? {
         Some(link) if link.is(&InfoKind::Xfrm) => nl.delete(&link).await,

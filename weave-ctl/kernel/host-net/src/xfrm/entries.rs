@@ -1,5 +1,12 @@
-//! weave's states and policies, and their form in the kernel, from which a new daemon reads them
-//! back.
+//! weave's ESP states and IPsec policies, and their conversion to and from the kernel's structures.
+//!
+//! `EspState` identifies a security association, and `EspPolicy` selects the VXLAN packets that
+//! must use one. Both can be reconstructed from what the kernel lists, so a restarted daemon can
+//! adopt the entries of its predecessor.
+//!
+//! The UDP source port of a VXLAN packet encodes two numbers that the selectors match on: the
+//! *slot* tells apart tunnels to the same remote address, and the *lane* selects one of the
+//! tunnel's parallel ESP states.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,7 +21,9 @@ use super::{ESP, REQUEST_ID, UDP, family, ip};
 /// Direction of packets, seen from this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Direction {
+    /// From a peer to this host.
     In,
+    /// From this host to a peer.
     Out,
 }
 
@@ -27,10 +36,11 @@ pub struct EspState {
     pub local: IpAddr,
     /// Address of the peer, with the UDP port of VXLAN.
     pub remote: SocketAddr,
-    /// Slot of the tunnel.
+    /// Number that tells apart tunnels to the same remote address. It is encoded in the UDP source
+    /// port of their VXLAN packets.
     pub slot: u16,
-    /// Short ID with which an inbound state labels its packets, and hands them to the
-    /// [`super::device`]. Without one, they enter the host's stack.
+    /// The peer's short ID. If it is set, an inbound state labels decrypted packets with it and
+    /// delivers them to the [`super::device`]. Otherwise they enter the host's IP stack.
     pub short_id: Option<u16>,
     /// UDP ports of this host and of the peer, if ESP uses NAT-T (RFC 3948).
     pub ports: Option<[u16; 2]>,
@@ -39,8 +49,9 @@ pub struct EspState {
 }
 
 impl EspState {
-    /// Describes a state in transport mode, or in mode BEET, which is the same on the wire. It has
-    /// sequence numbers of 64 bits, and no lifetime: traffic must continue while no daemon runs.
+    /// Returns the kernel's description of this state. The state uses transport mode, or BEET mode,
+    /// which is the same on the wire. It has 64-bit sequence numbers, and never expires, because
+    /// traffic must continue while no daemon is running.
     pub fn info(self) -> UserSaInfo {
         let [local, remote] = [self.local, self.remote.ip()].map(|ip| Address::from_ip(&ip));
         let (saddr, daddr) = match self.direction {
@@ -79,7 +90,7 @@ impl EspState {
         }
     }
 
-    /// Reads the result of [`Self::info`]. `ports`: UDP source and destination port of NAT-T.
+    /// Reverses [`Self::info`]. `ports` contains the UDP source and destination port of NAT-T.
     pub(super) fn from_info(info: &UserSaInfo, ports: Option<[u16; 2]>) -> Self {
         let (direction, selected) = parse_selector(&info.selector);
         let (local, remote) = match direction {
@@ -105,7 +116,7 @@ impl EspState {
 }
 
 impl Direction {
-    /// Turns the ports of this host and of the peer into source and destination port, or back.
+    /// Converts `[local port, peer's port]` to `[source port, destination port]`, or the reverse.
     pub(super) fn orient(self, [own, theirs]: [u16; 2]) -> [u16; 2] {
         match self {
             Self::In => [theirs, own],
@@ -127,18 +138,25 @@ pub struct EspPolicy {
     pub packets: PolicyScope,
 }
 
-/// Packets to which a [`EspPolicy`] applies.
+/// The packets to which an [`EspPolicy`] applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PolicyScope {
-    /// Those that are sent in a lane of a slot. Slot 0 gets all that no other slot takes.
-    Out { slot: u16, lane: u16 },
-    /// Those that are sent in no tunnel; they are blocked.
+    /// Outbound packets whose UDP source port encodes this slot and lane. Slot 0 is the fallback
+    /// for packets that match no other slot.
+    Out {
+        /// Number that tells apart tunnels to the same remote address.
+        slot: u16,
+        /// Number that selects one of the tunnel's parallel ESP states.
+        lane: u16,
+    },
+    /// Outbound packets that belong to no tunnel. The policy blocks them.
     Stray,
-    /// Those that arrive at the host's stack.
+    /// Inbound packets that arrive at the host's IP stack.
     In,
 }
 
 impl EspPolicy {
+    /// Returns the kernel's description of this policy.
     pub fn info(self) -> UserPolicyInfo {
         let mut info = UserPolicyInfo {
             selector: selector(Direction::Out, self.remote),
@@ -158,8 +176,8 @@ impl EspPolicy {
                 info.selector.sport_mask = u16::MAX;
             }
             PolicyScope::Stray => {
-                // Lower source ports are left to sleeve, whose peer may listen on the number of
-                // this host's VXLAN port.
+                // Block only the source ports that VXLAN uses. Sleeve sends from lower ports, and
+                // its peer may listen on the same port number as this host's VXLAN device.
                 info.selector.sport = SOURCE_PORTS.0;
                 info.selector.sport_mask = SOURCE_PORTS.0;
                 info.action = XFRM_POLICY_BLOCK;
@@ -174,7 +192,7 @@ impl EspPolicy {
         info
     }
 
-    /// Reads the result of [`Self::info`].
+    /// Reconstructs a policy from the result of [`Self::info`].
     pub(super) fn from_info(info: &UserPolicyInfo) -> Self {
         let (direction, remote) = parse_selector(&info.selector);
         let packets = match direction {
@@ -216,7 +234,7 @@ fn selector(direction: Direction, remote: SocketAddr) -> Selector {
     }
 }
 
-/// Returns the arguments from which [`selector`] has made a selector.
+/// Recovers the direction and remote address that were passed to [`selector`].
 fn parse_selector(selector: &Selector) -> (Direction, SocketAddr) {
     let (direction, address) = match selector.prefixlen_d {
         0 => (Direction::In, selector.saddr),
@@ -236,6 +254,7 @@ mod tests {
     fn states_and_policies_are_read_back_as_they_were_written() {
         let ipv4 = [1, 2].map(|host| IpAddr::from([240, 0, 2, host]));
         let ipv6 = [1, 2].map(|host| IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, host]));
+
         for [local, address] in [ipv4, ipv6] {
             let remote = SocketAddr::new(address, 6784);
             for (direction, slot, short_id) in [
@@ -254,10 +273,12 @@ mod tests {
                     ports: Some(ports),
                     spi: 256,
                 };
+
                 assert_eq!(
                     EspState::from_info(&state.info(), Some(direction.orient(ports))),
                     state
                 );
+
                 for packets in [
                     PolicyScope::In,
                     PolicyScope::Stray,

@@ -8,7 +8,7 @@ use netlink_sys::{SocketAddr, protocols::NETLINK_GENERIC};
 
 use crate::raw_netlink::{self, KernelMessage, find_array};
 
-/// Size of the receive buffer in bytes: a frame of 64 KiB, and its metadata.
+/// Size of the receive buffer in bytes. It has room for a 64 KiB frame and its metadata.
 const BUFFER_SIZE: usize = 80 << 10;
 
 /// Generic netlink family that resolves the names of all other families.
@@ -18,10 +18,10 @@ const GET_FAMILY: [u8; 4] = [3, 1, 0, 0];
 const FAMILY_ID: u16 = 1;
 const FAMILY_NAME: u16 = 2;
 
-/// What a request asks the kernel for.
+/// The kind of reply that a request expects from the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExpectedReplies {
-    /// All objects that match.
+    /// A dump of all objects that match the request.
     Dump,
     /// At most one object, and an acknowledgement.
     Single,
@@ -38,7 +38,7 @@ impl Attributes {
         Self::default().with(kind, value)
     }
 
-    /// Appends an attribute, whose value has at most 65531 bytes.
+    /// Appends an attribute. Its value must not be longer than 65531 bytes.
     #[must_use]
     pub fn with(mut self, kind: u16, value: impl AsRef<[u8]>) -> Self {
         raw_netlink::push_attribute(&mut self.0, kind, value.as_ref());
@@ -57,7 +57,7 @@ impl AsRef<[u8]> for Attributes {
     }
 }
 
-/// Socket in the network namespace of the thread that has opened it.
+/// A generic netlink socket. It belongs to the network namespace of the thread that opened it.
 pub(super) struct GenlSocket {
     socket: netlink_sys::Socket,
     /// Netlink address of the socket.
@@ -67,10 +67,14 @@ pub(super) struct GenlSocket {
 }
 
 impl GenlSocket {
+    /// Opens a socket in the network namespace of the calling thread.
+    ///
+    /// # Errors
+    /// If the socket cannot be created, bound or connected.
     pub fn open() -> io::Result<Self> {
         let mut socket = netlink_sys::Socket::new(NETLINK_GENERIC)?;
         let port = socket.bind_auto()?.port_number();
-        // A connected socket receives only from the kernel.
+        // Connect to the kernel (port 0), so that other processes cannot send to this socket.
         socket.connect(&SocketAddr::new(0, 0))?;
 
         Ok(Self {
@@ -81,8 +85,11 @@ impl GenlSocket {
         })
     }
 
-    /// Returns the ID of a family; `None` if the kernel has no module for it. The kernel loads
-    /// modules on demand.
+    /// Looks up the numeric ID of a generic netlink family by name. The kernel loads the family's
+    /// module on demand, so `None` means that no such module is available.
+    ///
+    /// # Errors
+    /// If the netlink request fails.
     pub fn family(&mut self, name: &str) -> io::Result<Option<u16>> {
         let name = Attributes::text(FAMILY_NAME, name);
         let mut id = None;
@@ -100,6 +107,9 @@ impl GenlSocket {
 
     /// Sends a request that consists of `parts`, and passes each reply to `read`, without the
     /// netlink header.
+    ///
+    /// # Errors
+    /// If sending or receiving fails, or the kernel replies with an error.
     pub fn request(
         &mut self,
         family: u16,
@@ -121,7 +131,7 @@ impl GenlSocket {
         )?;
 
         loop {
-            // The kernel has already replied when `send` returns, so there is nothing to wait for.
+            // The kernel queues its reply before `send` returns, so a non-blocking read finds it.
             for message in self
                 .receive()?
                 .filter(|message| message.sequence == sequence)
@@ -157,10 +167,12 @@ mod tests {
     #[test]
     fn attributes() {
         let Attributes(body) = Attributes::of(7, b"abcde").with(8 | 0x8000, [1, 2]);
+
         assert_eq!(body.len(), 12 + 8);
         assert_eq!(find(&body, 7), Some(&b"abcde"[..]));
         assert_eq!(find(&body, 8), Some(&[1, 2][..]));
         assert_eq!(find(&body, 9), None);
+
         assert!(
             (0..body.len()).all(|end| find(&body[..end], 9).is_none()),
             "cut off"
@@ -171,6 +183,7 @@ mod tests {
     #[test]
     fn family_ids_are_resolved() {
         let mut socket = GenlSocket::open().unwrap();
+
         assert_eq!(socket.family("no-such-one").unwrap(), None);
         assert_eq!(socket.family("nlctrl").unwrap(), Some(CONTROL));
     }

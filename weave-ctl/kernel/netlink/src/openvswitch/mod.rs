@@ -1,8 +1,12 @@
-//! Datapaths of the kernel's Open vSwitch module, through generic netlink (linux/openvswitch.h):
-//! ports, flows and upcalls. An upcall passes a frame to userspace, usually a *miss*: a frame that
-//! matches no flow. Sockets belong to the network namespace of the thread that opens them.
+//! Manages datapaths of the kernel's Open vSwitch module through generic netlink
+//! (linux/openvswitch.h).
 //!
-//! A client sends the requests about one datapath, and a separate socket receives its upcalls.
+//! A *datapath* is a software switch with numbered ports and a table of *flows*, each of which
+//! applies actions to the frames that match its key. An *upcall* passes a frame to userspace. Most
+//! upcalls are *misses*, frames that match no flow.
+//!
+//! `OvsClient` sends the requests for one datapath, and `UpcallSocket` receives its upcalls. Both
+//! belong to the network namespace of the thread that opens them.
 
 pub mod genl;
 
@@ -18,13 +22,13 @@ use crate::raw_netlink::{find, find_array, ignore_errno};
 /// Whether a listing of flows includes their keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlowKeys {
-    /// IDs, counters and keys.
+    /// List the ID, the counters and the key of each flow.
     Include,
-    /// IDs and counters suffice.
+    /// List only the ID and the counters of each flow.
     Omit,
 }
 
-/// Netlink families, in the order of [`FAMILIES`].
+/// The generic netlink families of Open vSwitch. Each variant is an index into [`FAMILIES`].
 #[derive(Clone, Copy)]
 enum OvsFamily {
     Datapath,
@@ -43,7 +47,8 @@ const FAMILIES: [(&str, u8); 4] = [
 /// Length of the generic netlink header and the datapath's index, in bytes.
 const HEADERS_LEN: usize = 8;
 
-// Commands.
+// Generic netlink commands. `EXECUTE` belongs to the packet family, so it can share a number with
+// `GET`.
 const NEW: u8 = 1;
 const DELETE: u8 = 2;
 const GET: u8 = 3;
@@ -56,9 +61,11 @@ const DATAPATH_UPCALLS: u16 = 2;
 const DATAPATH_STATS: u16 = 3;
 const DATAPATH_FEATURES: u16 = 5;
 const DATAPATH_UPCALLS_BY_CPU: u16 = 8;
-/// Features: unaligned attributes, and upcall sockets by port. Weave Net 2 relies on both as well.
+/// Datapath feature flags that allow unaligned attributes and give each port its own upcall
+/// sockets. Weave Net 2 relies on the same two features.
 const BY_PORT: u32 = 1 | 2;
-/// Features: unaligned attributes, and upcall sockets by CPU (since Linux 5.15).
+/// Datapath feature flags that allow unaligned attributes and give each CPU its own upcall socket
+/// (since Linux 5.15).
 const BY_CPU: u32 = 1 | 8;
 
 // `enum ovs_vport_attr`
@@ -90,29 +97,30 @@ const PACKET_ACTIONS: u16 = 3;
 /// Size of the kernel's queue for one upcall socket, in bytes.
 const UPCALL_QUEUE: i32 = 1 << 20;
 
-/// Numbers of packets since a datapath was created.
+/// Counts the results of a datapath's flow lookups since it was created.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LookupCounters {
     /// Packets that matched a flow.
     pub hit: u64,
-    /// Packets that matched none.
+    /// Packets that matched no flow.
     pub missed: u64,
     /// Packets for userspace that were dropped, because the queue was full or no daemon ran.
     pub lost: u64,
 }
 
-/// Flow as the kernel lists it.
+/// One entry in the kernel's list of a datapath's flows.
 #[derive(Clone, Debug)]
 pub struct ListedFlow {
-    /// Identifier that its creator has chosen (UFID); empty if it has none.
+    /// Unique flow identifier (UFID) chosen by the flow's creator; empty if the flow has none.
     pub id: Vec<u8>,
-    /// Attributes of the key; may be empty if they were not asked for.
+    /// The flow's key, as netlink attributes. May be empty if the listing used `FlowKeys::Omit`.
     pub key: Vec<u8>,
-    /// Numbers of packets and bytes that have matched.
+    /// Number of packets and number of bytes that have matched the flow, in that order.
     pub used: [u64; 2],
 }
 
-/// Connection for requests about one datapath. All methods fail with the kernel's error.
+/// Client that manages one datapath, its ports and its flows. Its methods return the kernel's
+/// errors unchanged.
 pub struct OvsClient {
     socket: GenlSocket,
     families: [u16; 4],
@@ -121,7 +129,7 @@ pub struct OvsClient {
     index: u32,
 }
 
-/// Reads an attribute that consists of counters. Missing ones are zero.
+/// Reads an attribute as an array of 64-bit counters. Counters that are missing read as zero.
 fn counters<const N: usize>(attributes: &[u8], kind: u16) -> [u64; N] {
     let (words, _) = find(attributes, kind).unwrap_or_default().as_chunks();
     std::array::from_fn(|at| words.get(at).copied().map_or(0, u64::from_ne_bytes))
@@ -191,11 +199,15 @@ impl OvsClient {
         Ok(reply)
     }
 
+    /// Returns the attributes that name this datapath and set its feature flags.
     fn with_features(&self, features: u32) -> Attributes {
         Attributes::text(DATAPATH_NAME, self.name).with(DATAPATH_FEATURES, features.to_ne_bytes())
     }
 
-    /// Creates the datapath, if no device has its name.
+    /// Creates the datapath, unless a device with its name already exists.
+    ///
+    /// # Errors
+    /// If the kernel rejects the request.
     pub fn create(&mut self) -> io::Result<()> {
         let request = self.with_features(BY_PORT).with(DATAPATH_UPCALLS, [0; 4]);
         ignore_errno(
@@ -205,6 +217,9 @@ impl OvsClient {
     }
 
     /// Deletes the datapath and its ports, if it exists. Devices that were added as ports are kept.
+    ///
+    /// # Errors
+    /// If the kernel rejects the request.
     pub fn delete(&mut self) -> io::Result<()> {
         let request = Attributes::text(DATAPATH_NAME, self.name);
         ignore_errno(
@@ -213,9 +228,10 @@ impl OvsClient {
         )
     }
 
-    /// Finds the datapath, which may have been created again, and directs the misses of its own
-    /// device to the socket with the address `upcalls`. Must precede requests about ports, flows
-    /// and packets.
+    /// Sends the misses of the datapath's local port to the netlink socket with the address `upcalls`.
+    ///
+    /// This also looks up the datapath's index, which changes if the datapath is recreated. Call it
+    /// before any request about ports, flows or packets, because those need the index.
     ///
     /// # Errors
     /// If the datapath is missing, or the kernel refuses its settings.
@@ -261,8 +277,8 @@ impl OvsClient {
         Ok(LookupCounters { hit, missed, lost })
     }
 
-    /// Makes a device the port `number`, whose misses go to the socket with the address `upcalls`.
-    /// If it is that port already, its traffic is not interrupted.
+    /// Attaches a device to the datapath as port `number`, and sends its misses to the netlink socket
+    /// with the address `upcalls`. If the device is already that port, its traffic is not interrupted.
     ///
     /// # Errors
     /// If the kernel refuses to remove a stale port, or to add or change this one.
@@ -310,7 +326,8 @@ impl OvsClient {
             .with(FLOW_ACTIONS, actions);
 
         let put = match self.request(OvsFamily::Flow, NEW, &flow) {
-            // The flow exists, but the kernel has also compared fields that the mask excludes.
+            // `ENOENT` here means that the flow already exists, but its key differs in fields that the
+            // mask excludes. Update the existing flow instead.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {
                 self.request(OvsFamily::Flow, SET, &flow)
             }
@@ -322,7 +339,7 @@ impl OvsClient {
     /// Deletes a flow, if it exists. `key` is needed only if `id` is empty.
     ///
     /// # Errors
-    /// If the kernel refuses. A missing flow is not an error.
+    /// If the kernel rejects the request. A missing flow is not an error.
     pub fn delete_flow(&mut self, id: &[u8], key: &[u8]) -> io::Result<()> {
         let flow = match id {
             [] => Attributes::of(FLOW_KEY, key),
@@ -370,18 +387,18 @@ impl OvsClient {
     }
 }
 
-/// Socket to which the kernel passes frames that match no flow, or whose flow asks for it.
+/// Socket that receives upcalls: frames that match no flow, or that a flow sends to userspace.
 pub struct UpcallSocket(GenlSocket);
 
 impl UpcallSocket {
     /// Opens a socket.
     ///
     /// # Errors
-    /// If the kernel refuses a generic netlink socket.
+    /// If a generic netlink socket cannot be opened.
     pub fn open() -> io::Result<Self> {
         let socket = GenlSocket::open()?;
-        // Forcing the buffer size fails in a user namespace, where the socket keeps the default
-        // size.
+        // Forcing the buffer size is not permitted in a user namespace. Ignore the error, and keep
+        // the default size there.
         let _ = sockopt::set(&socket.as_fd(), SOL_SOCKET, SO_RCVBUFFORCE, UPCALL_QUEUE);
         Ok(Self(socket))
     }

@@ -141,13 +141,17 @@ impl Inspector {
         let forwarded = (self.0.forwarded)();
         let mut verdicts = Vec::new();
         for target in targets {
-            let question = (request.from.as_str(), target.as_str(), port);
-            verdicts.push((
-                target,
-                kernel
-                    .check(&world, &networks, question, &forwarded)
-                    .await?,
-            ));
+            let verdict = kernel
+                .check(
+                    &world,
+                    &networks,
+                    &request.from,
+                    target.as_str(),
+                    port,
+                    &forwarded,
+                )
+                .await?;
+            verdicts.push((target, verdict));
         }
 
         let (target, mut verdict) = worst_verdict(verdicts, &lookup.name)

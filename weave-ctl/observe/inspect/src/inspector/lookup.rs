@@ -333,9 +333,7 @@ impl Inspector {
         };
         let networks = self.0.node.networks();
         let kernel = self.0.host.policy();
-        let verdict = kernel
-            .check(world, &networks, (&from, &to, port), &[])
-            .await;
+        let verdict = kernel.check(world, &networks, &from, &to, port, &[]).await;
         verdict.is_ok_and(|verdict| !verdict.denied)
     }
 

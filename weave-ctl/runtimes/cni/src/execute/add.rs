@@ -13,8 +13,8 @@ use weave_container_net::attach;
 use weave_endpoints::control::{AddressLifetime, AddressPreference};
 use weave_endpoints::host::AddHostAddresses;
 use weave_endpoints::{
-    EndpointContainer, EndpointSlot, Error, Options, Record, Runtime, SavedNamespace, Wanted,
-    check_network, qualify,
+    EndpointContainer, EndpointSlot, Error, Options, Record, Runtime, SavedNamespace,
+    WantedAddress, check_network, qualify,
 };
 use weave_firewall::gateway::Use;
 use weave_host_net::bandwidth::{BandwidthLimit, BandwidthLimits};
@@ -60,7 +60,7 @@ fn check_values(
     subnet: Option<Cidr>,
     chosen: &[IpNetwork],
 ) -> usable::Checked {
-    Wanted::Any(subnet).check()?;
+    WantedAddress::Any(subnet).check()?;
     chosen
         .iter()
         .copied()
@@ -188,9 +188,9 @@ impl Cni {
             gateways = self.bridge_addresses(subnet, network).await?;
         }
 
-        let mut wanted: Vec<_> = chosen.into_iter().map(Wanted::Exact).collect();
+        let mut wanted: Vec<_> = chosen.into_iter().map(WantedAddress::Exact).collect();
         if wanted.is_empty() {
-            wanted.push(Wanted::Any(Some(subnet)));
+            wanted.push(WantedAddress::Any(Some(subnet)));
         }
         let ipam = ipam.cloned();
         let through = gateways.clone();
@@ -476,11 +476,13 @@ impl Cni {
         };
         let inside = on_network(Use::Service).find(|cidr| subnet.range().contains(cidr.addr));
         let around = on_network(Use::Gateway).find(|cidr| cidr.range().contains(subnet.addr));
-        let existing = inside.or(around).map(|found| Wanted::Exact(found.into()));
+        let existing = inside
+            .or(around)
+            .map(|found| WantedAddress::Exact(found.into()));
 
         let adding = self.endpoints.add_host_addresses(
             AddHostAddresses {
-                wanted: vec![existing.unwrap_or(Wanted::Any(Some(subnet)))],
+                wanted: vec![existing.unwrap_or(WantedAddress::Any(Some(subnet)))],
                 purpose: AddressUse::Gateway,
                 masquerade: true,
                 name: None,

@@ -16,8 +16,7 @@ use weave_container_net::container_guard::ContainerGuard;
 use weave_container_net::docker_veth;
 use weave_container_net::plugin_pair;
 use weave_containers::{AddressRequest, ContainerId, StartRefusal, StartingContainer};
-use weave_endpoints::{EndpointSlot, Endpoints, InterfaceRequest, Record, Runtime, Wanted};
-use weave_host_net::weave_link::WeaveLink;
+use weave_endpoints::{EndpointSlot, Endpoints, InterfaceRequest, Record, Runtime, WantedAddress};
 use weave_names::containers::DnsClient;
 use weave_netlink::link::Link;
 use weave_netlink::netns::HOST_ROOT;
@@ -112,7 +111,7 @@ pub(super) async fn adopt(
 
     let request = InterfaceRequest {
         veth: Some(veth),
-        wanted: vec![Wanted::Exact(address.into())],
+        wanted: vec![WantedAddress::Exact(address.into())],
         ..record.into()
     };
     slot.attach(request).await?.log();

@@ -16,8 +16,9 @@ use weave_containers::{
     ContainerId, ContainerNetwork, ContainerStatus, EndpointId, FailureKind, RunningContainer,
     SavedContainer, StopSettings, UpdateFailure, UpdateOutcome, UpdateStep,
 };
-use weave_endpoints::{Endpoints, Error, InterfaceRequest, Record, Runtime, Wanted, qualify};
-use weave_host_net::weave_link::WeaveLink;
+use weave_endpoints::{
+    Endpoints, Error, InterfaceRequest, Record, Runtime, WantedAddress, qualify,
+};
 use weave_names::containers::{self, DnsClient};
 use weave_netlink::NetError;
 use weave_node::{ContainerLife, RequestError};
@@ -700,9 +701,12 @@ impl UpdateJob {
     }
 
     /// Checks that an image doesn't take an address that is in use.
-    async fn check_addresses_of_image(&self, words: &[(&str, Wanted)]) -> Result<(), StepError> {
+    async fn check_addresses_of_image(
+        &self,
+        words: &[(&str, WantedAddress)],
+    ) -> Result<(), StepError> {
         for (word, wanted) in words {
-            if let Wanted::Exact(address) = wanted {
+            if let WantedAddress::Exact(address) = wanted {
                 let checked = self
                     .endpoints()
                     .check_unused(self.id.as_str(), address.ip())

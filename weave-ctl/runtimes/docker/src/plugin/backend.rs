@@ -13,7 +13,7 @@ use futures_util::TryFutureExt as _;
 use weave_container_net::plugin_pair;
 use weave_containers::EndpointId;
 use weave_endpoints::control::{ANONYMOUS, AddressLifetime, AddressPreference};
-use weave_endpoints::{Endpoints, Error, InterfaceRequest, Record, Runtime, Wanted};
+use weave_endpoints::{Endpoints, Error, InterfaceRequest, Record, Runtime, WantedAddress};
 use weave_netlink::Mac;
 use weave_node::{ReportDetail, RequestError};
 use weave_types::address::{Address, Cidr, IpNetwork};
@@ -266,7 +266,11 @@ impl PluginBackend for Endpoints {
         });
 
         request.record.interface.mac = mac;
-        request.wanted = addresses.iter().copied().map(Wanted::Exact).collect();
+        request.wanted = addresses
+            .iter()
+            .copied()
+            .map(WantedAddress::Exact)
+            .collect();
 
         let attached = self
             .lock(request.record.key())

@@ -1,7 +1,7 @@
 //! Decides from `WEAVE_CIDR` whether a container is attached, and with which addresses (control.md
 //! 4.3, cli.md 3.2).
 
-use weave_endpoints::{InvalidRequest, Wanted};
+use weave_endpoints::{InvalidRequest, WantedAddress};
 use weave_types::address::Cidr;
 
 /// Environment variable with the requested addresses.
@@ -45,7 +45,7 @@ impl WeaveCidr {
     ///
     /// # Errors
     /// Fails at the first invalid word.
-    pub fn requests(&self) -> Result<Vec<(&str, Wanted)>, WeaveCidrError> {
+    pub fn requests(&self) -> Result<Vec<(&str, WantedAddress)>, WeaveCidrError> {
         let mut requests = Vec::new();
 
         for word in &self.0 {
@@ -103,10 +103,10 @@ pub fn wants_dns(env: &[String]) -> bool {
 }
 
 /// Parses a word of `WEAVE_CIDR`. Clears the host bits of a subnet.
-fn parse_word(word: &str) -> Result<Wanted, InvalidRequest> {
+fn parse_word(word: &str) -> Result<WantedAddress, InvalidRequest> {
     match word.strip_prefix("net:") {
-        _ if word == DEFAULT => Ok(Wanted::Any(None)),
-        Some(subnet) => Ok(Wanted::Any(Some(subnet.parse::<Cidr>()?.network()))),
+        _ if word == DEFAULT => Ok(WantedAddress::Any(None)),
+        Some(subnet) => Ok(WantedAddress::Any(Some(subnet.parse::<Cidr>()?.network()))),
         None => word.parse(),
     }
 }
@@ -190,15 +190,27 @@ mod tests {
         assert_eq!(
             several.requests().unwrap(),
             [
-                ("net:default", Wanted::Any(None)),
-                ("net:10.2.2.0/24", Wanted::Any(Some(cidr("10.2.2.0/24")))),
-                ("ip:10.3.9.1/24", Wanted::Exact(cidr("10.3.9.1/24").into())),
-                ("10.4.0.1/8", Wanted::Exact(cidr("10.4.0.1/8").into())),
+                ("net:default", WantedAddress::Any(None)),
+                (
+                    "net:10.2.2.0/24",
+                    WantedAddress::Any(Some(cidr("10.2.2.0/24")))
+                ),
+                (
+                    "ip:10.3.9.1/24",
+                    WantedAddress::Exact(cidr("10.3.9.1/24").into())
+                ),
+                (
+                    "10.4.0.1/8",
+                    WantedAddress::Exact(cidr("10.4.0.1/8").into())
+                ),
                 (
                     "fd00:1::3/64",
-                    Wanted::Exact("fd00:1::3/64".parse().unwrap())
+                    WantedAddress::Exact("fd00:1::3/64".parse().unwrap())
                 ),
-                ("net:10.2.3.7/24", Wanted::Any(Some(cidr("10.2.3.0/24")))),
+                (
+                    "net:10.2.3.7/24",
+                    WantedAddress::Any(Some(cidr("10.2.3.0/24")))
+                ),
             ]
         );
 

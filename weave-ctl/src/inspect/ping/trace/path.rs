@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use weave_inspect::merge::Hop;
 use weave_inspect::messages::{Container, Host, Outcome as Probed, PathKind, Test};
 
 use super::{AddressPair, ConnectionTrace, ECHO, PingFault, PingFaultCause};
@@ -179,7 +180,7 @@ impl<'a> ConnectionTrace<'a> {
             );
         }
 
-        for (host, next, link) in view.route(first, last) {
+        for Hop { host, next, link } in view.route(first, last) {
             let ends = format!("{} -> {}", host.name, view.name_of(next));
             let reason = link.and_then(|link| link.reason.as_deref());
             let Some(link) = link.filter(|link| link.path != PathKind::Down) else {

@@ -99,8 +99,7 @@ async fn a_probe_is_as_long_as_a_frame_and_passes_the_socket_for_nat_t() {
         assert!(a.events.lock().unwrap().is_empty());
 
         a.probe(id, SleeveRoute::Udp(far), padded(mtu + 1)).await;
-        a.wait_event((1, PathEvent::TooBig { path_mtu: 1500 }))
-            .await;
+        a.wait_event(1, PathEvent::TooBig { path_mtu: 1500 }).await;
     }
 }
 

@@ -1,0 +1,164 @@
+//! Applies a record to its port: MAC addresses, bandwidth limits, source addresses and labels.
+//!
+//! Each way of plugging in an interface goes through `admit`, which returns once source validation
+//! and network policy apply to the port.
+
+use std::net::IpAddr;
+
+use futures_util::TryFutureExt as _;
+use weave_container_net::attach::{AttachRequest, reconfigure};
+use weave_container_net::{docker_veth, former_addresses, plugin_pair};
+use weave_host_net::bandwidth;
+use weave_host_net::identity::PortIdentity;
+use weave_host_net::marks::DeviceMark;
+use weave_host_net::weave_link::WeaveLink;
+use weave_netlink::Netns;
+use weave_netlink::link::Link;
+use weave_node::policy::Labelling;
+use weave_policy::records::Endpoint;
+use weave_types::address::IpNetwork;
+use weave_types::name::local_unicast;
+
+use crate::{EndpointsState, Error, Record};
+
+/// Reasons why the labels of a container are unknown.
+const LABELS_LOST: &str = "they were lost with the data directory; attach the container again with its --label and --namespace";
+const NOT_DESCRIBED: &str = "Docker has not described its container; if it is not one of Docker's, attach it again with its --label";
+
+impl EndpointsState {
+    pub(super) fn attach_request<'a>(
+        &'a self,
+        record: &'a Record,
+        ns: &'a Netns,
+    ) -> AttachRequest<'a> {
+        AttachRequest {
+            ns,
+            port: &record.port,
+            interface: record.interface.clone(),
+            addrs: record.named_addresses().map(|own| own.cidr).collect(),
+            bridge: &self.settings.bridge,
+            multicast_route: record.options.multicast_route,
+            limits: record.limits(),
+            sources: record.sources().clone(),
+        }
+    }
+
+    /// Fills in the MAC addresses of a record. `is_new` is false if the interface already exists.
+    pub(super) fn choose_macs(&self, record: &mut Record, is_new: bool) {
+        // All networks share one bridge, so a MAC address from the user could collide with that of
+        // another container. Use a random address on the bridge, and translate at the port.
+        let is_chosen = is_new
+            && record.runtime.owns_interface()
+            && record.interface.mac.is_some()
+            && (record.container.has_chosen_mac || !docker_veth::is_adopted(&record.port));
+        let has_named_networks = self.control.node.networks().disjoint().next().is_some();
+        if is_chosen && (has_named_networks || self.control.host.can_substitute_macs()) {
+            record.interface.substitute_mac = Some(local_unicast(rand::random()));
+        }
+
+        // Choose the MAC address now instead of leaving it to the kernel, so that the record can be saved
+        // while the interface is being created.
+        record
+            .interface
+            .mac
+            .get_or_insert(local_unicast(rand::random()));
+    }
+
+    /// Applies a record to an existing interface of Docker's plugin, and returns warnings.
+    /// `has_other_sources` is true if the allowed source addresses have changed.
+    pub(super) async fn update_plugin_interface(
+        &self,
+        record: &Record,
+        ns: &Netns,
+        port: &Link,
+        has_other_sources: bool,
+    ) -> Result<Vec<String>, Error> {
+        if has_other_sources {
+            // Docker has configured the interface itself, so leave its multicast settings alone.
+            let mut request = self.attach_request(record, ns);
+            request.interface.multicast_filter = false;
+            request.multicast_route = false;
+            reconfigure(&self.nl, &request, |port| {
+                self.admit(record, port).map_ok(drop)
+            })
+            .await?;
+        }
+
+        let former: Vec<IpAddr> = record.inherited.iter().map(IpNetwork::ip).collect();
+        former_addresses::allow(&self.nl, &record.port, &former).await?;
+        let warnings = self.enforce(record).await?;
+
+        plugin_pair::set_up(ns, port, self.settings.ipv6).await?;
+        former_addresses::add(ns, port, &former).await?;
+
+        Ok(warnings)
+    }
+
+    /// Makes Docker's veth the port of a record, and opens it once its rules are enforced. Returns warnings.
+    pub(super) async fn adopt_veth(
+        &self,
+        record: &Record,
+        veth: &Link,
+    ) -> Result<Vec<String>, Error> {
+        let addresses = self.complete(&record.networks());
+        let mac = record.interface.mac.unwrap_or_default();
+        let identity = PortIdentity::new(mac, addresses.iter().map(IpNetwork::ip))
+            .seen_as(record.interface.substitute_mac)
+            .allowing(record.sources().clone());
+        docker_veth::adopt(
+            &self.nl,
+            veth,
+            &self.settings.bridge,
+            &record.port,
+            &identity,
+        )
+        .await?;
+
+        let warnings = self.enforce(record).await?;
+        docker_veth::open(&self.nl, &record.port).await?;
+
+        Ok(warnings)
+    }
+
+    /// Applies the limits, source addresses and labels of an existing port. Returns warnings.
+    pub(crate) async fn enforce(&self, record: &Record) -> Result<Vec<String>, Error> {
+        let port = self.nl.link(&record.port).await?;
+        bandwidth::set(&self.nl, &port, record.limits()).await?;
+        self.admit(record, port).await
+    }
+
+    /// Waits until source validation and network policy apply to a port. Returns warnings.
+    pub(crate) async fn admit(&self, record: &Record, port: Link) -> Result<Vec<String>, Error> {
+        let addresses: Vec<_> = self
+            .complete(&record.networks())
+            .iter()
+            .map(IpNetwork::ip)
+            .collect();
+        let mut warnings = Vec::new();
+
+        let labelling = match record.container.labels.clone() {
+            Some(labels) => {
+                // Mark the port itself as labelled. If the records are ever lost, the container then isn't
+                // mistaken for one without labels, which no policy would select.
+                let has_labels =
+                    !labels.workload.labels.is_empty() || labels.workload.egress.is_some();
+                DeviceMark::Labelled
+                    .set(&self.nl, &port, has_labels)
+                    .await?;
+                Labelling::Known(Endpoint {
+                    addresses,
+                    ..labels
+                })
+            }
+            None if port.has_mark(DeviceMark::Labelled) => {
+                warnings.push(format!("the container's labels are unknown: {LABELS_LOST}"));
+                Labelling::Unknown(LABELS_LOST)
+            }
+            None if self.settings.is_kubernetes => Labelling::PodAt(addresses),
+            None => Labelling::Unknown(NOT_DESCRIBED),
+        };
+
+        warnings.extend(self.control.admit(port, labelling).await?);
+        Ok(warnings)
+    }
+}
