@@ -3,13 +3,13 @@
 //!
 //! `nft flush ruleset` deletes the rules of [`crate::gateway`], and many firewalls run that command
 //! at each reload. This filter is at the bridge's tc ingress, which sees only the frames that go up
-//! to the host. It passes what `expose` has opened. Any other frame passes only with a mark, which
-//! nftables sets just before, and which shows that the rules are there to judge it.
+//! to the host. It passes traffic that `weave expose` has allowed. Any other frame passes only if
+//! nftables has just marked it, which proves that the rules still exist and will check it.
 //!
-//! The rules that judge a frame also remove its mark. A third table drops what still has one, so
-//! the host stays closed if `ip` or `ip6` is flushed. That table may be flushed too, so the marking
-//! also gives the packet a multicast source, which the kernel refuses, and only the third table
-//! puts the real one back.
+//! The tables `ip weave` and `ip6 weave`, which check a frame, also remove its mark. The backstop
+//! table drops packets that are still marked, so the host stays closed if either of those two is
+//! flushed. The backstop may be flushed too, so marking also gives the packet a multicast source
+//! address, which the kernel refuses, and only the backstop restores the real address.
 //!
 //! The filter is classic BPF, so it also works where the system call `bpf` is forbidden.
 
@@ -33,22 +33,25 @@ use crate::gateway::{self, GatewayBridges, Use};
 use crate::managed::NftTables;
 use crate::nft;
 
-/// Priority of the filter: before those with weave's BPF programs.
+/// Priority of the tc filter, chosen so that it runs before weave's BPF programs.
 const PRIORITY: u16 = 0x7760;
 const VLAN_ID_MASK: i32 = 0xfff;
 /// `BPF_MAXINSNS`, which is enough for more than 100 dual-stack subnets.
 const MAX_INSTRUCTIONS: usize = 4096;
 
-/// Mark for a frame that has no other. The first IP hook removes it.
+/// Mark for a frame that no other program has marked. The first IP hook removes it.
 pub(crate) const MARK: u32 = 0x4000_0040;
-/// Source address that stands in for [`MARK`] on a frame that already has a mark. Nobody can forge
+/// Source MAC address that replaces [`MARK`] on a frame that already has a mark. Nobody can forge
 /// it, because a bridge drops frames whose source has the group bit.
 pub(crate) const GROUP_SOURCE: &str = "01:00:00:00:00:00";
-/// Bytes of a frame in the notation of nftables: the first and the last of the Ethernet source, and
-/// the first of the IP source.
+/// First byte of the Ethernet source, which contains the group bit, in the notation of nftables.
 const GROUP_BYTE: &str = "@ll,48,8";
+/// Last byte of the Ethernet source, which stores the first byte of the IP source while that is
+/// hidden.
 const STASH: &str = "@ll,88,8";
+/// First byte of the IPv4 source.
 const IPV4_FIRST_BYTE: &str = "@nh,96,8";
+/// First byte of the IPv6 source.
 const IPV6_FIRST_BYTE: &str = "@nh,64,8";
 const ETHERNET_SOURCE: i32 = 6;
 const GROUP_BIT: i32 = 0x0100_0000;
@@ -64,6 +67,7 @@ pub(crate) const UNMARKING_PRIORITY: i32 = -500;
 /// Whether [`marking_script`] works on this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MarkingSupport {
+    /// The kernel accepts the script, so the filter can require the mark.
     Supported,
     /// The filter can only close the IP families in which the bridge has no address.
     Unsupported,
@@ -96,11 +100,12 @@ fn sources(
     sources
 }
 
-/// Whether a marked packet depends on the backstop table for its source address.
+/// Whether marking also hides a packet's source address until the backstop table restores it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SourceHiding {
+    /// The address is hidden, so the host stays closed even if the backstop table is flushed.
     On,
-    /// For nftables before 0.9.7, which lacks the hook `inet ingress`.
+    /// The address is left alone. For nftables before 0.9.7, which has no `inet ingress` hook.
     Off,
 }
 
@@ -117,49 +122,61 @@ pub fn marking_script(
     }
 
     let (family, table) = MARKING_TABLE;
-    let mut script = backstop_script(&bridges.weave, hiding) + &nft::delete_table(family, table);
-    let hide = match hiding {
+    let chains = marking_chains(bridges, exposed, hiding);
+    Some(backstop_script(&bridges.weave, hiding) + &nft::replace_table(family, table, &chains))
+}
+
+/// Returns the chains that mark the frames which go up from a bridge to the host.
+///
+/// Another program's mark may select a route and must be kept, so `vouch` gives such a frame the
+/// source `GROUP_SOURCE` instead. `input` selects frames by their source network, because not every
+/// kernel can match the name of the bridge there.
+fn marking_chains(
+    bridges: &GatewayBridges,
+    exposed: &[ExposedAddress],
+    hiding: SourceHiding,
+) -> String {
+    let foreign_marks = !DECRYPTED_MARK;
+    let hide_source = match hiding {
         SourceHiding::On => hiding_rules(),
         SourceHiding::Off => String::new(),
     };
 
-    // Another program's mark may select a route, so it has to stay.
-    let _ = writeln!(
-        script,
-        "table {family} {table} {{
-            chain hide {{
-                {hide}
-            }}
-            chain vouch {{
-                meta mark & {foreign_marks:#x} == 0 meta mark set {MARK:#x} goto hide
-                ether saddr set {GROUP_SOURCE} goto hide
-            }}
-            chain input {{
-                type filter hook input priority 300; policy accept;",
-        foreign_marks = !DECRYPTED_MARK
-    );
-
-    // Not every kernel can match the name of the bridge here.
+    let mut select_sources = String::new();
     for (network, verdict) in sources(bridges, exposed) {
         let ip = nft::family(network.is_ipv6());
         if verdict == BarrierVerdict::Pass {
-            let _ = writeln!(script, "{ip} saddr {network} return");
+            let _ = writeln!(select_sources, "{ip} saddr {network} return");
         } else if exposed
             .iter()
             .any(|address| address.cidr.is_ipv6() == network.is_ipv6())
         {
-            let _ = writeln!(script, "{ip} saddr {network} goto vouch");
+            let _ = writeln!(select_sources, "{ip} saddr {network} goto vouch");
         }
     }
 
-    Some(script + "}\n}\n")
+    format!(
+        r#"
+        chain hide {{
+            {hide_source}
+        }}
+        chain vouch {{
+            meta mark & {foreign_marks:#x} == 0 meta mark set {MARK:#x} goto hide
+            ether saddr set {GROUP_SOURCE} goto hide
+        }}
+        chain input {{
+            type filter hook input priority 300; policy accept;
+            {select_sources}
+        }}
+        "#
+    )
 }
 
-/// Returns the rules that move the first byte of the source address to [`STASH`], and put that of a
-/// multicast address in its place.
+/// Returns the rules that save the first byte of the IP source in [`STASH`], and overwrite it to
+/// make the source a multicast address.
 fn hiding_rules() -> String {
-    // The chain also sees other bridges, where nothing would restore the address. So it goes by the
-    // names of weave's ports.
+    // The chain also sees frames of other bridges, where nothing would restore the address, so skip
+    // every frame that doesn't come from one of weave's ports.
     let ports = [
         bridge::HOST_END,
         PLUGIN_HOST_END,
@@ -169,13 +186,15 @@ fn hiding_rules() -> String {
         ovs_devices::DATAPATH,
     ];
     let other_port = ports
-        .map(|prefix| format!("iifname != \"{prefix}*\""))
+        .map(|prefix| format!(r#"iifname != "{prefix}*""#))
         .join(" ");
 
     format!(
-        "{other_port} accept
+        r#"
+        {other_port} accept
         ether type ip {STASH} set {IPV4_FIRST_BYTE} {IPV4_FIRST_BYTE} set 0xe0
-        ether type ip6 {STASH} set {IPV6_FIRST_BYTE} {IPV6_FIRST_BYTE} set 0xff"
+        ether type ip6 {STASH} set {IPV6_FIRST_BYTE} {IPV6_FIRST_BYTE} set 0xff
+        "#
     )
 }
 
@@ -183,49 +202,55 @@ fn hiding_rules() -> String {
 /// address.
 fn revealing_chains(bridge: &str) -> String {
     format!(
-        "chain reveal {{
+        r#"
+        chain reveal {{
             meta protocol ip {IPV4_FIRST_BYTE} == 0xe0 {IPV4_FIRST_BYTE} set {STASH}
             meta protocol ip6 {IPV6_FIRST_BYTE} == 0xff {IPV6_FIRST_BYTE} set {STASH}
         }}
         chain ingress {{
-            type filter hook ingress device \"{bridge}\" priority {UNMARKING_PRIORITY}; policy accept;
+            type filter hook ingress device "{bridge}" priority {UNMARKING_PRIORITY}; policy accept;
             meta mark {MARK:#x} goto reveal
             {GROUP_BYTE} == 1 jump reveal
             {GROUP_BYTE} == 1 {STASH} set 0
         }}
-        "
+        "#
     )
 }
 
-fn backstop_script(bridge: &str, hiding: SourceHiding) -> String {
-    let (family, table) = BACKSTOP_TABLE;
+/// Returns a chain that drops the packets from the bridge that are still marked. It runs directly
+/// after the chain that should have removed the mark.
+fn backstop_chain(bridge: &str, hook: &str) -> String {
     let priority = UNMARKING_PRIORITY + 1;
 
+    format!(
+        r#"
+        chain {hook} {{
+            type filter hook {hook} priority {priority}; policy accept;
+            iifname != "{bridge}" accept
+            meta mark {MARK:#x} drop
+            ether saddr {GROUP_SOURCE} drop
+        }}
+        "#
+    )
+}
+
+/// Returns the script that replaces the backstop table.
+fn backstop_script(bridge: &str, hiding: SourceHiding) -> String {
     let mut chains = match hiding {
         SourceHiding::On => revealing_chains(bridge),
         SourceHiding::Off => String::new(),
     };
+    chains += &backstop_chain(bridge, "input");
+    chains += &backstop_chain(bridge, "forward");
 
-    for hook in ["input", "forward"] {
-        let _ = writeln!(
-            chains,
-            "chain {hook} {{
-                type filter hook {hook} priority {priority}; policy accept;
-                iifname != \"{bridge}\" accept
-                meta mark {MARK:#x} drop
-                ether saddr {GROUP_SOURCE} drop
-            }}"
-        );
-    }
-
-    let delete = nft::delete_table(family, table);
-    format!("{delete}table {family} {table} {{\n{chains}}}\n")
+    let (family, table) = BACKSTOP_TABLE;
+    nft::replace_table(family, table, &chains)
 }
 
 /// Installs the filter for a bridge with these addresses.
 ///
 /// # Errors
-/// If the bridge is missing, or the kernel lacks `cls_bpf`.
+/// If the bridge is missing, or the kernel has no `cls_bpf` module.
 pub async fn apply(
     nl: &Netlink,
     bridges: &GatewayBridges,
@@ -291,8 +316,8 @@ impl BarrierVerdict {
     }
 }
 
-/// Returns a program that passes marked frames. Their source addresses are hidden, and have been
-/// checked by the marking.
+/// Returns a program that passes marked frames without checking their source address. That address
+/// may be hidden, and the marking rules have already checked it.
 fn pass_if_marked() -> Program {
     [
         if_equal(
@@ -359,15 +384,16 @@ fn program(
         .partition(|address| address.cidr.is_ipv4());
 
     let untagged = [
-        // The kernel removes any number of tags with the ID 0 after this filter, so a second tag
-        // could hide the family.
+        // Drop frames with a second VLAN tag. The kernel strips any number of tags with the ID 0
+        // after this filter, so a second tag could hide an IP packet from the checks below.
         if_protocol(libc::ETH_P_8021Q, BarrierVerdict::Drop.program()),
         if_protocol(libc::ETH_P_8021AD, BarrierVerdict::Drop.program()),
         if_protocol(libc::ETH_P_IP, family_program(bridges, &ipv4, marking)),
         if_protocol(libc::ETH_P_IPV6, family_program(bridges, &ipv6, marking)),
     ];
 
-    // A frame of a VLAN passes: it needs a device that the admin has made.
+    // Pass frames with a nonzero VLAN ID: they reach the host only through a VLAN device that the
+    // administrator has created.
     let filter = if_equal(
         SKF_AD_OFF + SKF_AD_VLAN_TAG,
         VLAN_ID_MASK,

@@ -40,7 +40,7 @@ pub struct BlockingChain {
     pub chain: String,
     /// Command that makes the firewall accept the traffic.
     pub remedy: String,
-    /// Whether that command outlasts a reload of the firewall.
+    /// Whether that command has an effect that survives a reload of the firewall.
     pub is_remedy_permanent: bool,
     /// Whether the traffic is between exposed subnets and other machines. A firewall may drop such
     /// traffic on purpose.
@@ -53,7 +53,7 @@ pub async fn find(nl: &Netlink, traffic: &AcceptedTraffic) -> Vec<BlockingChain>
     let Some(rules) = list(nl).await else {
         return Vec::new();
     };
-    // If the lookup fails, only routed traffic is not checked.
+    // If the lookup fails, skip routed traffic and still check the rest.
     let routes = ForwardedNetworks::find(nl, traffic)
         .await
         .unwrap_or_default();
@@ -65,8 +65,8 @@ async fn list(nl: &Netlink) -> Option<Value> {
     serde_json::from_str(&listed.ok()?).ok()
 }
 
-/// Returns the chains with a rule that names this port, and limits, records or changes single
-/// packets.
+/// Returns the chains with a rule that mentions this port and acts on individual packets, for
+/// example by rate-limiting, logging, queueing or classifying them.
 pub async fn watching(nl: &Netlink, port: u16) -> BTreeSet<String> {
     let rules = list(nl).await.unwrap_or_default();
 
@@ -121,7 +121,7 @@ impl ForwardedNetworks {
             None => Vec::new(),
         };
 
-        // Listing the rules takes two runs of `nft`.
+        // Listing the rules takes two runs of `nft`, so skip it if the bridge has no address.
         if !addresses.is_empty() {
             let rules = gateway::rules(nl.ns()).await.unwrap_or_default();
             let routed = addresses
@@ -219,8 +219,8 @@ impl<'a> Ruleset<'a> {
                     text(chain, "table"),
                     text(chain, "name"),
                 ];
-                // Our own tables drop on purpose what nobody has exposed, so no remedy may open
-                // them.
+                // Skip weave's own tables. They drop unexposed traffic on purpose, so we must not
+                // suggest a command that opens them.
                 if name[1] != gateway::TABLE && name[1] != crate::barrier::BACKSTOP_TABLE.1 {
                     all.hooks.push(BaseChain {
                         name,
@@ -281,8 +281,9 @@ impl<'a> Ruleset<'a> {
         chains.collect()
     }
 
-    /// Returns whether the table of a chain still enforces Kubernetes' policies for Weave Net. It
-    /// drops packets on purpose until weave takes over, and a remedy would open the policies.
+    /// Returns whether a chain's table still enforces Kubernetes' network policies for Weave Net.
+    /// Such a table drops packets on purpose until weave takes over, and a remedy would bypass the
+    /// policies.
     fn has_weave_npc(&self, [family, table, _]: Name<'a>) -> bool {
         self.rules.contains_key(&[family, table, "WEAVE-NPC"])
     }
@@ -299,15 +300,23 @@ impl<'a> Ruleset<'a> {
             })
             .collect();
 
-        let commands: Vec<String> = bridges.into_iter().map(|bridge| match self.zone(bridge) {
-Some(zone) if bridge == traffic.bridge => {
-format!(
-"firewall-cmd --permanent --zone={zone} --remove-interface={bridge} && firewall-cmd --reload"
-)
-}
-_ => format!("firewall-cmd --zone=trusted --change-interface={bridge}"),
-}).collect();
+        let commands: Vec<String> = bridges
+            .into_iter()
+            .map(|bridge| self.zone_command(traffic, bridge))
+            .collect();
         commands.join(" && ")
+    }
+
+    /// Returns the command that moves one bridge out of the zone that drops its packets.
+    fn zone_command(&self, traffic: &AcceptedTraffic, bridge: &str) -> String {
+        match self.zone(bridge) {
+            Some(zone) if bridge == traffic.bridge => {
+                format!(
+                    "firewall-cmd --permanent --zone={zone} --remove-interface={bridge} && firewall-cmd --reload"
+                )
+            }
+            _ => format!("firewall-cmd --zone=trusted --change-interface={bridge}"),
+        }
     }
 
     /// Returns the firewalld zone of an interface.
@@ -327,8 +336,8 @@ _ => format!("firewall-cmd --zone=trusted --change-interface={bridge}"),
             .find(|name| !name.starts_with("policy_"))
     }
 
-    /// Evaluates a chain for a packet; `None` if no rule decides. `depth`: number of nested jumps
-    /// still allowed.
+    /// Evaluates a chain for a packet; `None` if no rule decides. `depth` is the number of nested
+    /// jumps that are still allowed.
     fn verdict(
         &self,
         chain: Name<'a>,
@@ -446,7 +455,7 @@ fn rule([family, table, chain]: Name<'_>, packets: &[SamplePacket<'_>]) -> Strin
         _ => ("iifname", "oifname"),
     };
 
-    // Packets with addresses are all of one family.
+    // The packets that have addresses all belong to one IP family, so any of them tells which.
     let ip = nft::family(packets.iter().any(|packet| packet.ipv6));
     let conditions = [
         set_condition(from, packets, |packet| Some(quoted(packet.from))),

@@ -9,18 +9,33 @@ use std::path::Path;
 
 use weave_types::trusted::TrustedSubnets;
 
-/// Rule for incoming packets that are not encrypted. `PORTS` stands for the ports of VXLAN.
-pub(super) const INCOMING: &str = "udp dport { PORTS } meta ipsec missing jump clear_input\n";
-/// Rule for outgoing VXLAN that is not encrypted. The first word of the payload distinguishes it
-/// from sleeve to a peer with another port. Offsets and lengths are in bits.
-pub(super) const OUTGOING: &str =
-    "udp dport { PORTS } @th,64,32 0x08000000 rt ipsec missing jump clear_output\n";
-/// Rules for ICMP errors, which quote a decrypted packet if the port is closed or a firewall
-/// rejects it. They match the quoted protocol (17: UDP) and destination port. Code 4,
+/// Returns the rule that sends incoming unencrypted packets for the VXLAN `ports` to the chain
+/// `clear_input`.
+pub(super) fn incoming_rule(ports: &str) -> String {
+    format!("udp dport {{ {ports} }} meta ipsec missing jump clear_input")
+}
+
+/// Returns the rule that sends outgoing unencrypted VXLAN to the chain `clear_output`.
+///
+/// A peer may use one of the `ports` for sleeve, so the rule also checks that the payload begins
+/// like a VXLAN header. Offsets and lengths are in bits.
+pub(super) fn outgoing_rule(ports: &str) -> String {
+    format!("udp dport {{ {ports} }} @th,64,32 0x08000000 rt ipsec missing jump clear_output")
+}
+
+/// Returns the rules that send ICMP errors about VXLAN packets to the chain `clear_output`.
+///
+/// If the port is closed or a firewall rejects a packet, the error would quote the decrypted
+/// packet in the clear. The rules match the quoted protocol (17: UDP) and destination port. Code 4,
 /// "fragmentation needed", is exempt.
-pub(super) const QUOTING: &str = "\
-    icmp type destination-unreachable icmp code != 4 @th,136,8 17 @th,240,16 { PORTS } jump clear_output\n\
-    icmpv6 type destination-unreachable @th,112,8 17 @th,400,16 { PORTS } jump clear_output\n";
+pub(super) fn icmp_error_rules(ports: &str) -> String {
+    format!(
+        r#"
+        icmp type destination-unreachable icmp code != 4 @th,136,8 17 @th,240,16 {{ {ports} }} jump clear_output
+        icmpv6 type destination-unreachable @th,112,8 17 @th,400,16 {{ {ports} }} jump clear_output
+        "#
+    )
+}
 
 /// VXLAN traffic that must be encrypted.
 #[derive(Clone, Debug)]
@@ -43,8 +58,8 @@ impl EncryptedVxlan {
         })
     }
 
-    /// Returns the chains to which the rules jump. A new neighbour changes them only if it is in a
-    /// trusted subnet.
+    /// Returns the chains `clear_input` and `clear_output`, which drop the packets unless the other
+    /// host is trusted. A new neighbour changes the chains only if it is in a trusted subnet.
     pub(super) fn chains(&self) -> String {
         self.chain("input", "saddr") + &self.chain("output", "daddr")
     }
@@ -52,21 +67,30 @@ impl EncryptedVxlan {
     /// Returns the chain for one hook. `field` is the address of the other host: `saddr` or
     /// `daddr`.
     fn chain(&self, hook: &str, field: &str) -> String {
-        // A neighbour in a trusted subnet uses ESP if it does not trust this host in return.
-        let rules: String = self
+        // A neighbour in a trusted subnet still uses ESP if it does not trust this host in return,
+        // so drop its unencrypted packets before the subnet is exempted.
+        let drop_esp_neighbours: String = self
             .neighbours
             .iter()
             .map(SocketAddr::ip)
             .filter(|ip: &IpAddr| self.trusted.contains(*ip))
             .map(|ip| rule(field, &ip.to_string(), "drop"))
-            .chain(
-                self.trusted
-                    .texts()
-                    .map(|subnet| rule(field, &subnet, "return")),
-            )
+            .collect();
+        let exempt_trusted_subnets: String = self
+            .trusted
+            .texts()
+            .map(|subnet| rule(field, &subnet, "return"))
             .collect();
 
-        format!("chain clear_{hook} {{\n{rules}drop\n}}\n")
+        format!(
+            r#"
+            chain clear_{hook} {{
+                {drop_esp_neighbours}
+                {exempt_trusted_subnets}
+                drop
+            }}
+            "#
+        )
     }
 }
 

@@ -1,13 +1,14 @@
-//! Rules by which WeaveDNS answers at port 53 without binding it (control.md 2.4). A socket at that
-//! port of any address would keep other DNS servers, and containers that publish the port, from
-//! starting.
+//! Rules that let WeaveDNS answer at port 53 without binding that port (control.md 2.4). A socket
+//! at port 53 of any address would keep other DNS servers, and containers that publish the port,
+//! from starting.
 //!
-//! A query goes to WeaveDNS if no socket waits for it at port 53. The port is rewritten after all
-//! other firewall rules, and back before them, so they see only port 53. This is no NAT: connection
-//! tracking would tie a client that keeps its socket to the server of its first query.
+//! A query goes to WeaveDNS if no socket listens for it at port 53. Its port is rewritten after all
+//! other firewall rules have run, and the reply's port is restored before they run, so they see
+//! only port 53. The rules don't use NAT, because connection tracking would tie a client that
+//! reuses its socket to the server of its first query.
 //!
-//! The rules know the sockets of WeaveDNS by `IP_TRANSPARENT`, which no ordinary user can set. So
-//! they need no addresses, and divert nothing once those sockets are closed.
+//! The rules recognise the sockets of WeaveDNS by `IP_TRANSPARENT`, which no ordinary user can set.
+//! So they need no addresses, and divert nothing once those sockets are closed.
 
 use weave_netlink::{NetError, Netns};
 
@@ -18,7 +19,7 @@ const FAMILY: &str = "ip";
 const TABLE: &str = "weave-dns";
 const TABLES: NftTables = NftTables::new(&[(FAMILY, TABLE)]);
 
-/// Checks that the host can have the rules, and changes nothing.
+/// Checks that the host supports the rules, without installing them.
 ///
 /// # Errors
 /// If `nft` or the kernel module `nft_socket` is missing.
@@ -33,7 +34,7 @@ pub async fn check_support(
         .map(drop)
 }
 
-/// Installed rules.
+/// Installs the rules, and restores them if another program changes them.
 #[derive(Debug)]
 pub struct DnsRedirect {
     /// Port at which WeaveDNS listens; `None` if it needs no rules.
@@ -78,50 +79,73 @@ fn script(traffic: &AcceptedTraffic, port: u16) -> Result<String, NetError> {
         return Err(NetError::BadName(bridge.clone()));
     }
 
-    // The addresses of the weave bridge are weave's: a server that merely listens on all addresses
-    // does not get them.
-    let is_ours = format!("iifname \"{bridge}\" fib daddr . iif type local socket wildcard 1");
+    // Queries to the weave bridge's addresses belong to WeaveDNS, even if another server listens on
+    // the wildcard address.
+    let is_ours = format!(r#"iifname "{bridge}" fib daddr . iif type local socket wildcard 1"#);
 
-    // A connection is translated only once, so this no-op DNAT keeps a published port 53 from
-    // taking the query. It turns connection tracking on, as an address of the bridge does anyway.
-    let pin = if traffic.subnets.is_empty() {
-        String::new()
-    } else {
-        format!(
-            "chain prerouting {{
-                type nat hook prerouting priority -102; policy accept;
-                meta l4proto {{ tcp, udp }} th dport 53 {is_ours} dnat to ip daddr
-            }}"
-        )
-    };
+    let mut chains = String::new();
+    if !traffic.subnets.is_empty() {
+        chains += &pin_chain(&is_ours);
+    }
+    chains += &query_chains(port, &is_ours);
+    chains += &reply_chain(port);
 
-    let delete = nft::delete_table(FAMILY, TABLE);
-    Ok(format!(
-        "{delete}table {FAMILY} {TABLE} {{
-            {pin}
-            chain to_weave {{
-                udp dport set {port}
-                tcp dport set {port}
-                socket transparent 1 accept
-                udp dport set 53
-                tcp dport set 53
-            }}
-            chain query {{
-                {is_ours} goto to_weave
-                socket transparent 0 accept
-                socket transparent 1 accept
-                goto to_weave
-            }}
-            chain input {{
-                type filter hook input priority 1000; policy accept;
-                udp dport 53 goto query
-                tcp dport 53 goto query
-            }}
-            chain output {{
-                type filter hook output priority -350; policy accept;
-                udp sport {port} socket transparent 1 udp sport set 53
-                tcp sport {port} socket transparent 1 tcp sport set 53
-            }}
-        }}\n"
-    ))
+    Ok(nft::replace_table(FAMILY, TABLE, &chains))
+}
+
+/// Returns the chain that keeps a container's published port 53 from taking the queries that match
+/// `is_ours`. A connection is translated only once, so the chain translates it to its own
+/// destination first.
+///
+/// The chain turns connection tracking on, so it is used only if the bridge has an address, whose
+/// rules need tracking anyway.
+fn pin_chain(is_ours: &str) -> String {
+    format!(
+        r#"
+        chain prerouting {{
+            type nat hook prerouting priority -102; policy accept;
+            meta l4proto {{ tcp, udp }} th dport 53 {is_ours} dnat to ip daddr
+        }}
+        "#
+    )
+}
+
+/// Returns the chains that divert a query to `port` if it matches `is_ours`, or if no socket
+/// listens for it at port 53. `to_weave` restores the port unless WeaveDNS listens at the new one.
+fn query_chains(port: u16, is_ours: &str) -> String {
+    format!(
+        r#"
+        chain to_weave {{
+            udp dport set {port}
+            tcp dport set {port}
+            socket transparent 1 accept
+            udp dport set 53
+            tcp dport set 53
+        }}
+        chain query {{
+            {is_ours} goto to_weave
+            socket transparent 0 accept
+            socket transparent 1 accept
+            goto to_weave
+        }}
+        chain input {{
+            type filter hook input priority 1000; policy accept;
+            udp dport 53 goto query
+            tcp dport 53 goto query
+        }}
+        "#
+    )
+}
+
+/// Returns the chain that makes the replies of WeaveDNS come from port 53.
+fn reply_chain(port: u16) -> String {
+    format!(
+        r#"
+        chain output {{
+            type filter hook output priority -350; policy accept;
+            udp sport {port} socket transparent 1 udp sport set 53
+            tcp sport {port} socket transparent 1 tcp sport set 53
+        }}
+        "#
+    )
 }

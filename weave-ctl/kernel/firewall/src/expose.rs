@@ -1,8 +1,9 @@
 //! Addresses of the bridge, through which the host and containers reach each other (control.md
 //! 7.4). Their firewall rules are in [`crate::gateway`].
 //!
-//! Each [`ExposedAddress`] address records the uses for which the host needs it, and goes with its
-//! last use. This module keeps that list, and puts its addresses and their routes on the bridge.
+//! Each [`ExposedAddress`] records the uses for which the host needs it, and is removed when its
+//! last use ends. This module maintains that list, and puts the addresses and their routes on the
+//! bridge.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -34,12 +35,12 @@ pub enum Masquerade {
     Off,
 }
 
-/// Subnet of a named network, into which the host routes nothing.
+/// Subnet of a named network. The host doesn't route outside traffic into it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct NamedSubnet {
     /// Address and prefix length of the subnet.
     pub subnet: IpNetwork,
-    /// Whether the network is internal, and so has no published ports either.
+    /// Whether the network is internal, in which case even published ports don't lead into it.
     pub internal: bool,
 }
 
@@ -81,8 +82,8 @@ pub struct ExposedAddress {
     /// before it knows the networks.
     #[serde(default)]
     pub named: BTreeSet<NamedSubnet>,
-    /// Whether the host's resolver asks WeaveDNS at this address (see [`weave_host_net::resolved`]). That
-    /// ends with [`Use::Expose`].
+    /// Whether the host's resolver queries WeaveDNS at this address (see
+    /// [`weave_host_net::resolved`]). This is cleared when the address loses [`Use::Expose`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub with_dns: bool,
 }
@@ -113,8 +114,8 @@ impl ExposedAddress {
             .find(|named| named.subnet.contains(self.cidr.ip()))
     }
 
-    /// Returns the use that decides what passes: the widest, but on a named network at most
-    /// [`Use::Gateway`].
+    /// Returns the use that determines the firewall rules. That is the most permissive of the
+    /// address's uses, but at most [`Use::Gateway`] on a named network.
     #[must_use]
     pub fn access(&self) -> Option<Use> {
         let limit = if self.network().is_some() {
@@ -125,7 +126,7 @@ impl ExposedAddress {
         self.uses.last().map(|widest| limit.min(*widest))
     }
 
-    /// Says who reaches containers through the address.
+    /// Describes, for the user, who can reach containers through the address.
     #[must_use]
     pub fn admits(&self) -> &'static str {
         let is_internal = self.network().is_some_and(|named| named.internal);
@@ -153,8 +154,9 @@ pub fn add_use(list: &mut Vec<ExposedAddress>, cidr: IpNetwork, purpose: Use, ma
     }
 }
 
-/// Removes a use of an address, and the address with its last use. Without `purpose`, as for `weave
-/// hide`, that is [`Use::Expose`] if the address has it, and otherwise every use.
+/// Removes a use from an address, and removes the address if no use is left. If `purpose` is
+/// `None`, as for `weave hide`, removes [`Use::Expose`] if the address has it, and otherwise every
+/// use.
 pub fn remove_use(list: &mut Vec<ExposedAddress>, cidr: IpNetwork, purpose: Option<Use>) {
     list.retain_mut(|known| {
         let is_kept = known.cidr != cidr
@@ -308,9 +310,11 @@ pub fn network_of(cidr: IpNetwork) -> String {
 }
 
 /// Returns the exposed addresses at the start of the daemon: all saved ones, even if the bridge has
-/// lost them, and those that Weave Net or an administrator has added to the bridge. IPv6 addresses
-/// derived from `earlier`, the range of the previous daemon, are omitted. An address that was lost
-/// with the data directory keeps the uses that `rules`, the result of [`gateway::rules`], give it.
+/// lost them, and those that Weave Net or an administrator has added to the bridge.
+///
+/// IPv6 addresses derived from `earlier`, the range of the previous daemon, are omitted. If an
+/// address is on the bridge but the data directory was lost, its uses are recovered from `rules`,
+/// the result of [`gateway::rules`].
 #[must_use]
 pub fn merge_exposed(
     saved: &[ExposedAddress],
@@ -365,9 +369,11 @@ mod tests {
     async fn addresses_and_routes_are_added_and_removed() {
         let nl = new_host().await;
         let cidr = "10.32.0.5/12".parse().unwrap();
+
         let missing = add_address(&nl, "weave", cidr).await.unwrap_err();
         assert!(matches!(missing, NetError::NoBridge(_)));
         remove_address(&nl, "weave", cidr).await.unwrap();
+
         ip(nl.ns(), "link add weave type bridge").await;
         ip(nl.ns(), "link set weave up").await;
         for _ in 0..2 {
@@ -378,12 +384,14 @@ mod tests {
                 .await
                 .contains("10.32.0.5/12")
         );
+
         let bridge = nl.link("weave").await.unwrap();
         let before = ip(nl.ns(), "route").await;
         assert!(!restore_route(&nl, &bridge, cidr).await.unwrap());
         ip(nl.ns(), "route del 10.32.0.0/12").await;
         assert!(restore_route(&nl, &bridge, cidr).await.unwrap());
         assert_eq!(ip(nl.ns(), "route").await, before);
+
         for _ in 0..2 {
             remove_address(&nl, "weave", cidr).await.unwrap();
         }
@@ -396,11 +404,13 @@ mod tests {
             exposed("10.32.0.5/12", false),
             exposed("10.99.0.1/24", true),
         ];
+
         assert_eq!(
             merge_exposed(&saved, &[], None, ""),
             saved,
             "saved addresses that the bridge has lost"
         );
+
         let on_bridge = ["10.77.0.1/24", "10.32.0.5/12"].map(|c| c.parse().unwrap());
         let all = [
             saved[0].clone(),
@@ -408,6 +418,7 @@ mod tests {
             exposed("10.77.0.1/24", true),
         ];
         assert_eq!(merge_exposed(&saved, &on_bridge, None, ""), all);
+
         let range = Ipv6Range::new("10.32.0.0/12".parse().unwrap(), "fd77::/64").ok();
         let on_bridge = ["fd77::5/64", "fd00:1::1/64"].map(|c| c.parse().unwrap());
         let all = [
@@ -435,6 +446,7 @@ mod tests {
         };
         let range = Ipv6Range::new("10.32.0.0/12".parse().unwrap(), "fd77::/64").ok();
         let networks = Networks::new(None, range, vec![entry]);
+
         for (cidr, count, access) in [
             ("10.40.1.5/22", 1, Use::Gateway),
             ("10.40.1.5/24", 1, Use::Gateway),
@@ -444,7 +456,10 @@ mod tests {
             let mut address = exposed(cidr, true);
             address.named = named_subnets(address.cidr, &networks);
             let both = complete(&[address], range);
-            let found = Vec::from_iter(both.iter().map(|one| (one.named.len(), one.access())));
+            let found: Vec<_> = both
+                .iter()
+                .map(|address| (address.named.len(), address.access()))
+                .collect();
             assert_eq!(found, [(count, Some(access)); 2], "{cidr}");
         }
     }
@@ -458,6 +473,7 @@ mod tests {
                 .collect::<Vec<Cidr>>()
         };
         let exposed = cidrs(&["10.32.0.5/12", "10.99.0.1/24"]);
+
         let address = reachable_from(&exposed, &cidrs(&["10.99.0.7/24"]));
         assert_eq!(address, Some(Ipv4Addr::new(10, 99, 0, 1)));
         assert_eq!(reachable_from(&exposed, &cidrs(&["10.99.0.7/16"])), None);

@@ -18,8 +18,8 @@ const ZONE: &str = "weave";
 const POLICY: &str = "weave-exposed";
 /// Built-in zone that accepts all traffic.
 const TRUSTED: &str = "trusted";
-/// Chain in which firewalld selects the zone by interface: before version 2, and since. With its
-/// iptables back end neither exists, and the rules of [`crate::iptables`] are sufficient.
+/// Names of the chain in which firewalld selects the zone by interface, before and since version 2.
+/// With firewalld's iptables back end neither exists, and the rules of [`crate::iptables`] suffice.
 pub(super) const ZONE_CHAINS: [&str; 2] = ["filter_FORWARD_ZONES", "filter_FORWARD_POLICIES"];
 const PERMANENT: &str = "--permanent";
 
@@ -29,7 +29,8 @@ const PERMANENT: &str = "--permanent";
 /// # Errors
 /// If `firewall-cmd` fails.
 pub async fn add_bridge(ns: &Netns, bridge: &str) -> Result<bool, NetError> {
-    // Reading the rules takes a millisecond, `firewall-cmd` a second.
+    // Check the nftables rules first: that takes a millisecond, while `firewall-cmd` takes a
+    // second.
     let Some(rules) = zone_rules(ns).await else {
         return Ok(false);
     };

@@ -1,13 +1,14 @@
 //! Firewall rules that decide what passes between the weave network and this host, or the networks
 //! behind it (control.md 7.4).
 //!
-//! The kernel accepts a packet for any of the host's addresses on any interface, so a bridge
-//! without an address is closed explicitly.
+//! The kernel accepts a packet for any of the host's addresses on any interface, so the rules
+//! must drop traffic from the bridge even if the bridge has no address.
 //!
-//! An address of the bridge gives the host a route, and with it everybody who can send through the
-//! host. These rules narrow that down to the use for which the address was taken. They are in the
-//! nftables tables `ip weave` and `ip6 weave`, which are replaced in one transaction. The tables
-//! cannot accept packets that another firewall table drops: see [`crate`].
+//! An address on the bridge gives the host a route to the containers, and anyone who can send
+//! through the host could use that route. These rules allow only the traffic for which the address
+//! was added, which is its [`Use`]. [`script`] generates the nftables tables `ip weave` and
+//! `ip6 weave`, which are replaced in one transaction. The tables cannot accept packets that
+//! another firewall table drops: see [`crate`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -31,7 +32,8 @@ pub const TABLE: &str = "weave";
 /// The tables of both IP families.
 pub const TABLES: NftTables = NftTables::new(&[("ip", TABLE), ("ip6", TABLE)]);
 
-/// Purpose of an address of the bridge. Each admits all that those before it admit.
+/// Purpose of an address of the bridge. Each variant allows all the traffic that the earlier ones
+/// allow, and more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Use {
@@ -63,10 +65,10 @@ impl Use {
 pub struct GatewaySubnet {
     /// Address and prefix length of the subnet.
     pub network: IpNetwork,
-    /// Widest [`ExposedAddress::access`] of the bridge's addresses in the subnet.
+    /// Most permissive [`ExposedAddress::access`] of the bridge's addresses in the subnet.
     pub access: Use,
-    /// Whether traffic between the subnet and other networks is masqueraded. One address that asks
-    /// for it is enough.
+    /// Whether traffic between the subnet and other networks is masqueraded. True if any of the
+    /// bridge's addresses in the subnet requires masquerading.
     pub masquerade: bool,
 }
 
@@ -99,7 +101,7 @@ pub fn subnets(exposed: &[ExposedAddress]) -> Vec<GatewaySubnet> {
     subnets.into_values().collect()
 }
 
-/// The bridges in the rules.
+/// The bridges that the rules refer to, and how the weave bridge is used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GatewayBridges {
     /// Bridge of weave.
@@ -138,7 +140,8 @@ pub async fn rules(ns: &Netns) -> Option<String> {
     TABLES.list(ns).await
 }
 
-/// Returns the uses of an address according to [`rules`], which outlive the data directory.
+/// Returns the uses of an address that are recorded as comments in the output of [`rules`]. The
+/// kernel keeps this record even if the data directory is lost.
 #[must_use]
 pub fn listed_uses(rules: &str, cidr: IpNetwork) -> BTreeSet<Use> {
     Use::ALL
@@ -147,6 +150,7 @@ pub fn listed_uses(rules: &str, cidr: IpNetwork) -> BTreeSet<Use> {
         .collect()
 }
 
+/// Returns the nftables comment that records one use of an address, for `listed_uses`.
 fn comment(cidr: IpNetwork, purpose: Use) -> String {
     format!("comment \"{cidr} {}\"", purpose.name())
 }
@@ -175,8 +179,6 @@ pub async fn script(
             continue;
         }
 
-        script += &nft::delete_table(family, TABLE);
-        let _ = writeln!(script, "table {family} {TABLE} {{");
         let is_ipv6 = family == "ip6";
         let exposed: Vec<_> = exposed
             .iter()
@@ -184,7 +186,7 @@ pub async fn script(
             .cloned()
             .collect();
         if exposed.is_empty() {
-            let _ = writeln!(script, "{}}}", closed_chains(&bridges.weave));
+            script += &nft::replace_table(family, TABLE, &closed_chains(&bridges.weave));
             continue;
         }
 
@@ -206,55 +208,51 @@ pub async fn script(
             .filter(|cidr| cidr.is_ipv6() == is_ipv6)
             .collect();
 
-        script += "chain addresses {\n";
-        for address in &exposed {
-            for purpose in &address.uses {
-                let _ = writeln!(script, "return {}", comment(address.cidr, *purpose));
-            }
-        }
-
-        let chains = unmarking_chains()
-            + &table.filters()
-            + &table.marks()
-            + &table.masquerading(multicast, &local);
-        let _ = writeln!(script, "}}\n{chains}}}");
+        script += &nft::replace_table(family, TABLE, &table.chains(multicast, &local));
     }
 
     Ok(script)
 }
 
-/// Returns the chains for a family in which the bridge has no address. They need no connection
+/// Returns the chains for a family in which the bridge has no address. They avoid connection
 /// tracking, which would slow down all traffic of the host.
+///
+/// `forward` exempts frames that only cross the bridge, which it also sees with br_netfilter.
+/// `output` is needed because any user can bind a socket to the bridge, and then needs no route.
 fn closed_chains(weave: &str) -> String {
-    [
-        filter_chain("input", &format!("iifname \"{weave}\" drop")),
-        // With br_netfilter this hook also sees frames that only cross the bridge.
-        filter_chain(
-            "forward",
-            &format!("iifname \"{weave}\" oifname != \"{weave}\" drop"),
-        ),
-        // Any user can bind a socket to the bridge, and then needs no route.
-        filter_chain("output", &format!("oifname \"{weave}\" drop")),
-    ]
-    .concat()
+    format!(
+        r#"
+        chain input {{
+            type filter hook input priority -1; policy accept;
+            iifname "{weave}" drop
+        }}
+        chain forward {{
+            type filter hook forward priority -1; policy accept;
+            iifname "{weave}" oifname != "{weave}" drop
+        }}
+        chain output {{
+            type filter hook output priority -1; policy accept;
+            oifname "{weave}" drop
+        }}
+        "#
+    )
 }
 
-/// Returns the chains that remove the mark of the [`barrier`] before any other rule sees it. With
-/// br_netfilter, prerouting comes before the mark is set.
-fn unmarking_chains() -> String {
+/// Returns a chain that removes the mark of the [`barrier`] before any other rule at `hook` sees
+/// it. A chain at prerouting is not enough, because with br_netfilter that hook runs before the
+/// mark is set.
+fn unmarking_chain(hook: &str) -> String {
     use barrier::{GROUP_SOURCE, MARK, UNMARKING_PRIORITY};
 
-    ["prerouting", "input", "forward"].map(|hook| {
-        format!(
-            "chain unmark_{hook} {{\ntype filter hook {hook} priority {UNMARKING_PRIORITY}; policy accept;\n\
-             meta mark {MARK:#x} meta mark set 0\n\
-             ether saddr {GROUP_SOURCE} ether saddr set 00:00:00:00:00:00\n}}\n"
-        )
-}).concat()
-}
-
-fn filter_chain(hook: &str, rules: &str) -> String {
-    format!("chain {hook} {{\ntype filter hook {hook} priority -1; policy accept;\n{rules}\n}}\n")
+    format!(
+        r#"
+        chain unmark_{hook} {{
+            type filter hook {hook} priority {UNMARKING_PRIORITY}; policy accept;
+            meta mark {MARK:#x} meta mark set 0
+            ether saddr {GROUP_SOURCE} ether saddr set 00:00:00:00:00:00
+        }}
+        "#
+    )
 }
 
 /// Removes the rules.
@@ -266,38 +264,365 @@ pub async fn clear(ns: &Netns) -> Result<(), NetError> {
     barrier::MARKING.remove(ns).await
 }
 
-/// Input of the table of one family.
+/// Everything that is needed to generate the table of one IP family in which the bridge has an
+/// address.
 struct GatewayTable<'a> {
+    /// `ip` or `ip6`.
     family: &'static str,
     bridges: &'a GatewayBridges,
+    /// Devices through which attached containers have a second path to the host.
     secondary: &'a BTreeSet<String>,
+    /// Addresses of the bridge in this family.
     exposed: &'a [ExposedAddress],
     subnets: Vec<GatewaySubnet>,
     named: BTreeSet<NamedSubnet>,
 }
 
 impl GatewayTable<'_> {
-    /// Returns a rule for each subnet, which matches the field `saddr` or `daddr` and continues
-    /// with `rest`.
-    fn each<'v>(&self, field: &str, rest: impl Fn(Use) -> &'v str) -> String {
+    /// Returns all chains of the table. Packets to `multicast` or `local` are not masqueraded.
+    fn chains(&self, multicast: &str, local: &[IpNetwork]) -> String {
+        [
+            self.addresses_chain(),
+            unmarking_chain("prerouting"),
+            unmarking_chain("input"),
+            unmarking_chain("forward"),
+            self.admission_chains(),
+            self.not_container_chain(),
+            self.docker_source_chains(),
+            self.container_chains(),
+            self.bridge_address_chains(),
+            self.host_chains(),
+            self.routed_back_chains(),
+            self.forward_chain(),
+            self.input_chain(),
+            self.output_chain(),
+            self.postrouting_chain(),
+            self.kubernetes_chains(),
+            self.source_nat_chain(multicast, local),
+        ]
+        .concat()
+    }
+
+    /// Returns a chain that no packet passes. Its comments record the uses of each address.
+    fn addresses_chain(&self) -> String {
+        let mut records = String::new();
+        for address in self.exposed {
+            for purpose in &address.uses {
+                let _ = writeln!(records, "return {}", comment(address.cidr, *purpose));
+            }
+        }
+
+        format!(
+            r#"
+            chain addresses {{
+                {records}
+            }}
+            "#
+        )
+    }
+
+    /// Returns the chains that other chains jump to for common decisions.
+    ///
+    /// - `admitted` accepts replies, clients of services and neighbour discovery.
+    /// - `inbound` accepts the same, and drops other traffic to named networks.
+    /// - `translated` drops connections whose destination has not been translated.
+    fn admission_chains(&self) -> String {
+        let service = MarkText(SERVICE);
+        let accept_neighbour_discovery = self.neighbour_discovery_rule();
+        let protect_named_networks = self.named_network_rules();
+
+        format!(
+            r#"
+            chain admitted {{
+                ct direction reply accept
+                ct state related accept
+                meta priority {service} accept
+                {accept_neighbour_discovery}
+            }}
+            chain inbound {{
+                jump admitted
+                {protect_named_networks}
+            }}
+            chain translated {{
+                ct status dnat return
+                drop
+            }}
+            "#
+        )
+    }
+
+    /// Returns the chain that drops packets from outside with a container's source address, because
+    /// network policy identifies containers by address. Packets from the gateway of a named network
+    /// are exempt, as their senders have already been checked at their bridge ports.
+    fn not_container_chain(&self) -> String {
+        let gateways = named_bridge::GROUP;
+        let drop_from_subnets = self.for_all_subnets("saddr", "drop");
+
+        format!(
+            r#"
+            chain not_container {{
+                iifgroup {gateways:#x} return
+                {drop_from_subnets}
+            }}
+            "#
+        )
+    }
+
+    /// Returns the chains that drop packets with a forged source on Docker's bridges, because
+    /// network policy also identifies containers by their addresses there.
+    ///
+    /// The check runs at prerouting, as Linux 5.10 can look up a source's interface only before
+    /// routing. It follows destination NAT, so a packet for a relayed service is by then addressed
+    /// to this host.
+    fn docker_source_chains(&self) -> String {
+        let weave = &self.bridges.weave;
+        let gateways = named_bridge::GROUP;
+
+        format!(
+            r#"
+            chain docker_sources {{
+                iifname {{ "lo", "{weave}" }} return
+                iifgroup {gateways:#x} return
+                iifname != "{GWBRIDGE}" fib saddr oifname "{GWBRIDGE}" drop
+                iifname "docker0" fib saddr . iif oif missing drop
+                iifname "br-*" fib saddr . iif oif missing drop
+            }}
+            chain before_routing {{
+                type filter hook prerouting priority -90; policy accept;
+                ct direction reply accept
+                ct status dnat fib daddr type local goto docker_sources
+                iifname != "{weave}" fib daddr oifname "{weave}" goto docker_sources
+            }}
+            "#
+        )
+    }
+
+    /// Returns the chains for packets that leave the weave network through this host, and for
+    /// packets that the host routes into it. The `Use` of the container's subnet decides.
+    fn container_chains(&self) -> String {
+        let from_subnets = self.unless_service_only("saddr", "accept", "drop");
+        let from_other_sources = self.other_sources();
+        let to_subnets = self.per_subnet("daddr", |access| match access {
+            Use::Service => "drop",
+            Use::Gateway => "goto translated",
+            Use::Expose => "accept",
+        });
+
+        format!(
+            r#"
+            chain from_containers {{
+                jump admitted
+                {from_subnets}
+                {from_other_sources}
+            }}
+            chain to_containers {{
+                jump not_container
+                jump inbound
+                {to_subnets}
+            }}
+            "#
+        )
+    }
+
+    /// Returns the chains for packets to the bridge's own addresses. An address that exists only
+    /// for services receives nothing but what the chain `admitted` accepts.
+    fn bridge_address_chains(&self) -> String {
+        let to_subnets = self.unless_service_only("daddr", "accept", "goto service_address");
+
+        format!(
+            r#"
+            chain to_bridge {{
+                {to_subnets}
+            }}
+            chain service_address {{
+                jump admitted
+                drop
+            }}
+            "#
+        )
+    }
+
+    /// Returns the chains for packets that this host sends to containers.
+    ///
+    /// The priority `TRUSTED` lets a packet bypass the container's ingress rules, so only packets
+    /// with a local source get it: IPVS also sends other machines' packets through this hook, and
+    /// `IP_FREEBIND` lets any user send from a container's IPv6 address. Established flows are
+    /// checked like new ones, because a process can inherit a UDP flow from a closed socket of the
+    /// service relay.
+    fn host_chains(&self) -> String {
+        let service = MarkText(SERVICE);
+        let trusted = MarkText(TRUSTED);
+        let to_subnets = self.unless_service_only("daddr", "return", "reject");
+        let from_subnets = self.unless_service_only("saddr", "return", "reject");
+
+        format!(
+            r#"
+            chain opened_by_host {{
+                {to_subnets}
+                {from_subnets}
+            }}
+            chain from_host {{
+                meta skuid != 0 fib saddr type != local drop
+                ct state new,established ct direction original meta priority != {service} meta priority != {trusted} fib daddr type != local jump opened_by_host
+                fib saddr type local meta priority set {trusted}
+            }}
+            "#
+        )
+    }
+
+    /// Returns the chains that keep containers from reaching the bridge's subnets by having this
+    /// host route their packets back to the bridge. Translated connections are exempt. So is the
+    /// kernel's own neighbour discovery, which looks routed because it has an incoming interface.
+    fn routed_back_chains(&self) -> String {
+        let drop_to_subnets = self.for_all_subnets("daddr", "drop");
+        let accept_neighbour_discovery = self.neighbour_discovery_rule();
+        let accept_ipvs = self.for_virtual_servers("accept");
+        let from_subnets = self.for_all_subnets("saddr", "goto to_subnets");
+
+        format!(
+            r#"
+            chain to_subnets {{
+                {drop_to_subnets}
+            }}
+            chain routed_back {{
+                {accept_neighbour_discovery}
+                ct status dnat accept
+                {accept_ipvs}
+                {from_subnets}
+                ct direction reply accept
+                goto to_subnets
+            }}
+            "#
+        )
+    }
+
+    /// Returns the base chain for forwarded packets.
+    ///
+    /// Connection tracking misses most packets on the fast path, so it may consider the others
+    /// invalid. The first rule untracks those, or kube-proxy's rules would drop them. The second
+    /// drops the copies of a flooded frame for a service of this host. They would be masqueraded,
+    /// and the service relay would mistake the host for its client.
+    fn forward_chain(&self) -> String {
+        let weave = &self.bridges.weave;
+        let between_containers = self.between_containers();
+
+        format!(
+            r#"
+            chain forward {{
+                type filter hook forward priority -1; policy accept;
+                iifname "{weave}" oifname "{weave}" ct state invalid notrack
+                iifname "{weave}" oifname "{weave}" ct status dnat fib daddr type local drop
+                iifname "{weave}" oifname "{weave}" ct status dnat jump inbound
+                iifname "{weave}" oifname "{weave}" accept
+                {between_containers}
+                oifname "{weave}" goto to_containers
+                iifname "{weave}" jump from_containers
+            }}
+            "#
+        )
+    }
+
+    /// Returns the base chain for packets to this host.
+    fn input_chain(&self) -> String {
+        let weave = &self.bridges.weave;
+        let service = MarkText(SERVICE);
+
+        format!(
+            r#"
+            chain input {{
+                type filter hook input priority -1; policy accept;
+                iifname "lo" accept
+                iifname "{weave}" jump from_containers
+                iifname != "{weave}" meta priority {service} jump not_container
+                goto to_bridge
+            }}
+            "#
+        )
+    }
+
+    /// Returns the base chain for packets from this host.
+    ///
+    /// It drops ICMP redirects, which would teach a container to send straight into another subnet.
+    /// It matches the destination address as well as the outgoing interface, because this hook
+    /// still shows the interface that was chosen before destination NAT.
+    fn output_chain(&self) -> String {
+        let weave = &self.bridges.weave;
+        let gateways = named_bridge::GROUP;
+        let is_redirect = match self.family {
+            "ip" => "icmp type redirect",
+            _ => "icmpv6 type nd-redirect",
+        };
+        let to_subnets = self.for_all_subnets("daddr", "goto from_host");
+
+        format!(
+            r#"
+            chain output {{
+                type filter hook output priority -1; policy accept;
+                oifname "{weave}" {is_redirect} drop
+                oifname "{weave}" goto from_host
+                oifgroup {gateways:#x} accept
+                {to_subnets}
+            }}
+            "#
+        )
+    }
+
+    /// Returns the base chain that finds the packets which the host routes from the bridge back to
+    /// it. The forward hook can't tell them from bridged frames if br_netfilter is loaded. At
+    /// postrouting, only routed packets have an incoming interface (since Linux 5.5).
+    fn postrouting_chain(&self) -> String {
+        let weave = &self.bridges.weave;
+
+        format!(
+            r#"
+            chain postrouting {{
+                type filter hook postrouting priority -1; policy accept;
+                iifname "{weave}" oifname "{weave}" goto routed_back
+            }}
+            "#
+        )
+    }
+
+    /// Returns a rule for each subnet, which matches the field `saddr` or `daddr` and applies the
+    /// verdict for the subnet's use.
+    fn per_subnet<'v>(&self, field: &str, verdict: impl Fn(Use) -> &'v str) -> String {
         let ip = self.family;
         self.subnets
             .iter()
-            .map(|subnet| format!("{ip} {field} {} {}\n", subnet.network, rest(subnet.access)))
+            .map(|subnet| {
+                format!(
+                    "{ip} {field} {} {}\n",
+                    subnet.network,
+                    verdict(subnet.access)
+                )
+            })
             .collect()
     }
 
-    /// As [`Self::each`], with the verdict `closed` for the subnets that only services use, and
-    /// `open` for the others.
-    fn gate(&self, field: &str, open: &str, closed: &str) -> String {
-        self.each(
+    /// Returns a rule for each subnet, all with the same verdict.
+    fn for_all_subnets(&self, field: &str, verdict: &str) -> String {
+        self.per_subnet(field, |_| verdict)
+    }
+
+    /// Returns a rule for each subnet, with the verdict `closed` if only services use the subnet,
+    /// and `open` otherwise.
+    fn unless_service_only(&self, field: &str, open: &str, closed: &str) -> String {
+        self.per_subnet(
             field,
             |access| if access == Use::Service { closed } else { open },
         )
     }
 
-    /// Returns the rules for packets from the bridge whose source is in none of its subnets. Only
-    /// `expose` admits any: those of networks behind containers that are routers.
+    /// Returns the rule that accepts IPv6 neighbour discovery, or nothing for IPv4.
+    fn neighbour_discovery_rule(&self) -> &'static str {
+        match self.family {
+            "ip" => "",
+            _ => "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept",
+        }
+    }
+
+    /// Returns the rules for packets from the bridge whose source is in none of its subnets. They
+    /// are dropped, except that `weave expose` allows networks behind containers that are routers.
     fn other_sources(&self) -> String {
         if self
             .subnets
@@ -317,11 +642,11 @@ impl GatewayTable<'_> {
         rules
     }
 
-    /// Returns the rules that accept replies and clients of services, and keep all else out of
-    /// named networks, except for clients of published ports where the network is not internal.
-    fn inbound(&self) -> String {
+    /// Returns the rules that drop traffic to named networks. Clients of published ports are
+    /// exempt, unless the network is internal.
+    fn named_network_rules(&self) -> String {
         let ip = self.family;
-        let mut rules = "jump admitted\n".to_owned();
+        let mut rules = String::new();
         for NamedSubnet { subnet, internal } in &self.named {
             if !internal {
                 let _ = writeln!(rules, "{ip} daddr {subnet} ct status dnat return");
@@ -336,23 +661,25 @@ impl GatewayTable<'_> {
     /// container can take a neighbour's addresses on most bridges.
     fn between_containers(&self) -> String {
         let GatewayBridges { weave, docker, .. } = self.bridges;
-        // Docker's usual bridges are closed before the daemon has seen a container there, and also
-        // while it is down.
+        // Always include Docker's usual bridges, so that the rules apply before the daemon has seen
+        // a container there, and also while the daemon is down.
         let usual = [docker.as_str(), GWBRIDGE];
         let mut devices = BTreeSet::from(usual);
         devices.extend(self.secondary.iter().map(String::as_str));
         devices.retain(|name| nft::is_safe_name(name));
 
-        let quoted: Vec<_> = devices.iter().map(|name| format!("\"{name}\"")).collect();
+        let quoted: Vec<_> = devices.iter().map(|name| format!(r#""{name}""#)).collect();
         let devices = quoted.join(", ");
         let mut rules = format!(
-            "iifname {{ {devices} }} oifname \"{weave}\" jump translated\n\
-             iifname \"{weave}\" oifname {{ {devices} }} jump translated\n"
+            r#"
+            iifname {{ {devices} }} oifname "{weave}" jump translated
+            iifname "{weave}" oifname {{ {devices} }} jump translated
+            "#
         );
 
-        // As in Weave Net, not even a translated connection leads in from there.
+        // As in Weave Net, drop even translated connections from Docker's default bridge.
         if !docker.is_empty() && docker != weave {
-            let _ = writeln!(rules, "iifname \"{docker}\" oifname \"{weave}\" drop");
+            let _ = writeln!(rules, r#"iifname "{docker}" oifname "{weave}" drop"#);
         }
         rules
     }
@@ -360,9 +687,9 @@ impl GatewayTable<'_> {
     /// Returns rules that apply `verdict` to the connections that IPVS has passed on to a pod, in
     /// both directions.
     ///
-    /// IPVS doesn't set the status `dnat`. But kube-proxy has it update connection tracking, which
-    /// then shows a server in the pod network although the client has asked for another address:
-    /// one outside that network, or that of the bridge.
+    /// IPVS doesn't set the status `dnat`, but kube-proxy makes it update connection tracking. So
+    /// the rules match connections whose replies come from a pod although the client connected to
+    /// an address outside the pod network, or to the bridge's address.
     fn for_virtual_servers(&self, verdict: &str) -> String {
         if !self.bridges.is_kubernetes {
             return String::new();
@@ -385,199 +712,79 @@ impl GatewayTable<'_> {
         let server_is_pod =
             format!("ct reply {ip} saddr {{ {subnets} }} ct reply {ip} saddr != {{ {bridge} }}");
         format!(
-            "ct original {ip} daddr != {{ {subnets} }} {server_is_pod} {verdict}\n\
-             ct original {ip} daddr {{ {bridge} }} {server_is_pod} {verdict}\n"
+            r#"
+            ct original {ip} daddr != {{ {subnets} }} {server_is_pod} {verdict}
+            ct original {ip} daddr {{ {bridge} }} {server_is_pod} {verdict}
+            "#
         )
     }
 
-    fn filters(&self) -> String {
-        let weave = &self.bridges.weave;
-        let service = MarkText(SERVICE);
-        let trusted = MarkText(TRUSTED);
-        let gateways = named_bridge::GROUP;
-        let gwbridge = GWBRIDGE;
-        let (redirect, discovery) = match self.family {
-            "ip" => ("icmp type redirect", ""),
-            _ => (
-                "icmpv6 type nd-redirect",
-                "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept",
-            ),
-        };
-
-        let between_containers = self.between_containers();
-        let all = |field, verdict: &str| self.each(field, |_| verdict);
-        let forwarded = self.each("daddr", |access| match access {
-            Use::Service => "drop",
-            Use::Gateway => "goto translated",
-            Use::Expose => "accept",
-        });
-
-        let chains = [
-            (
-                "admitted",
-                format!(
-                    "ct direction reply accept\nct state related accept\nmeta priority {service} accept\n{discovery}"
-                ),
-            ),
-            ("inbound", self.inbound()),
-            ("translated", "ct status dnat return\ndrop".to_owned()),
-            // Network policy knows containers by their addresses, which nobody outside may borrow.
-            // The senders behind the gateway of a named network have been checked at their ports.
-            (
-                "not_container",
-                format!("iifgroup {gateways:#x} return\n{}", all("saddr", "drop")),
-            ),
-            // Policy also knows their addresses on Docker's bridges. Linux 5.10 finds a source's
-            // interface only before routing.
-            (
-                "docker_sources",
-                format!(
-                    "iifname {{ \"lo\", \"{weave}\" }} return
-                     iifgroup {gateways:#x} return
-                     iifname != \"{gwbridge}\" fib saddr oifname \"{gwbridge}\" drop
-                     iifname \"docker0\" fib saddr . iif oif missing drop
-                     iifname \"br-*\" fib saddr . iif oif missing drop"
-                ),
-            ),
-            // This runs after the translation of the destination. That of a relayed service is then
-            // an address of this host.
-            (
-                "before_routing",
-                format!(
-                    "type filter hook prerouting priority -90; policy accept;
-                     ct direction reply accept
-                     ct status dnat fib daddr type local goto docker_sources
-                     iifname != \"{weave}\" fib daddr oifname \"{weave}\" goto docker_sources"
-                ),
-            ),
-            (
-                "from_containers",
-                format!(
-                    "jump admitted\n{}{}",
-                    self.gate("saddr", "accept", "drop"),
-                    self.other_sources()
-                ),
-            ),
-            (
-                "to_containers",
-                format!("jump not_container\njump inbound\n{forwarded}"),
-            ),
-            (
-                "to_bridge",
-                self.gate("daddr", "accept", "goto service_address"),
-            ),
-            ("service_address", "jump admitted\ndrop".to_owned()),
-            (
-                "opened_by_host",
-                self.gate("daddr", "return", "reject") + &self.gate("saddr", "return", "reject"),
-            ),
-            // The priority mark lets the packet pass the container's ingress rules. IPVS also sends
-            // others' packets this way, and IP_FREEBIND lets any user send from the IPv6 address of
-            // a container. A process can also inherit an established UDP flow from a closed socket
-            // of the relay.
-            (
-                "from_host",
-                format!(
-                    "meta skuid != 0 fib saddr type != local drop\n\
-                     ct state new,established ct direction original meta priority != {service} \
-                     meta priority != {trusted} fib daddr type != local jump opened_by_host\nfib saddr type local meta priority set {trusted}"
-                ),
-            ),
-            ("to_subnets", all("daddr", "drop")),
-            // The kernel's own neighbour discovery has an incoming interface too.
-            (
-                "routed_back",
-                format!(
-                    "{discovery}\nct status dnat accept\n{}{}ct direction reply accept\ngoto to_subnets",
-                    self.for_virtual_servers("accept"),
-                    all("saddr", "goto to_subnets")
-                ),
-            ),
-        ];
-
-        let hooks = [
-            // Connection tracking misses most packets on the fast path, so it may mark the others
-            // as invalid, and kube-proxy's rules would then drop them. The copies of a flooded
-            // frame for a service of this host would be masqueraded, and the relay would take the
-            // host for its client.
-            (
-                "forward",
-                format!(
-                    "iifname \"{weave}\" oifname \"{weave}\" ct state invalid notrack\n\
-                     iifname \"{weave}\" oifname \"{weave}\" ct status dnat fib daddr type local drop\n\
-                     iifname \"{weave}\" oifname \"{weave}\" ct status dnat jump inbound\n\
-                     iifname \"{weave}\" oifname \"{weave}\" accept\n{between_containers}\
-                     oifname \"{weave}\" goto to_containers\n\
-                     iifname \"{weave}\" jump from_containers"
-                ),
-            ),
-            (
-                "input",
-                format!(
-                    "iifname \"lo\" accept\niifname \"{weave}\" jump from_containers\n\
-                     iifname != \"{weave}\" meta priority {service} jump not_container\ngoto to_bridge"
-                ),
-            ),
-            // A redirect would teach a container to send straight into another subnet. The outgoing
-            // interface is that from before the translation of the destination.
-            (
-                "output",
-                format!(
-                    "oifname \"{weave}\" {redirect} drop\noifname \"{weave}\" goto from_host\n\
-                     oifgroup {gateways:#x} accept\n{}",
-                    all("daddr", "goto from_host")
-                ),
-            ),
-            // The forward hook also sees bridged frames (br_netfilter). Here only routed packets
-            // have an incoming interface (since Linux 5.5).
-            (
-                "postrouting",
-                format!("iifname \"{weave}\" oifname \"{weave}\" goto routed_back"),
-            ),
-        ];
-
-        let chains = chains
-            .iter()
-            .map(|(name, rules)| format!("chain {name} {{\n{rules}\n}}\n"));
-        let hooks = hooks.iter().map(|(hook, rules)| filter_chain(hook, rules));
-        chains.chain(hooks).collect()
-    }
-
-    /// Returns the chains that tell the BPF programs of a Kubernetes node what connection tracking
-    /// knows. Without them all flows stay on the bridge, and pods with ingress rules get no answers
-    /// from Services.
-    fn marks(&self) -> String {
+    /// Returns the chains that pass the state of connection tracking to the BPF programs of a
+    /// Kubernetes node, in the packet's priority. Without them no flow moves from the bridge to the
+    /// fast path, and pods with ingress rules get no replies from Services.
+    fn kubernetes_chains(&self) -> String {
         if !self.bridges.is_kubernetes {
             return String::new();
         }
 
-        let [answer, checked, deferred, tracked] =
-            [ANSWER, CHECKED, DEFERRED, TRACKED].map(MarkText);
-        let [first, last] = [0, mark::MAX_SENDER].map(mark::sent_by).map(MarkText);
-        let weave = &self.bridges.weave;
-        let of_ipvs = self.for_virtual_servers(&format!(
-            "ct direction reply meta priority set {answer} return"
-        ));
+        self.after_translation_chains() + &self.priority_marks_chain()
+    }
 
-        // What passed as a reply may be translated like a request. And without br_netfilter, a
-        // packet is translated only after it has been judged.
+    /// Returns the chains for packets whose destination was translated after network policy had
+    /// checked them.
+    ///
+    /// Without br_netfilter, a packet that a pod sends into the host's stack is translated only
+    /// after its check, so the first rule of `redirected` drops it. A packet that passed as a reply
+    /// may be translated like a request, so the last rule marks it to be checked again.
+    fn after_translation_chains(&self) -> String {
+        let weave = &self.bridges.weave;
+        let [checked, deferred] = [CHECKED, DEFERRED].map(MarkText);
+        let [first, last] = [0, mark::MAX_SENDER].map(mark::sent_by).map(MarkText);
+
         format!(
-            "chain after_translation {{\ntype filter hook prerouting priority 300; policy accept;\n\
-             iifname \"{weave}\" ct status dnat ct direction original goto redirected\n}}\n\
-             chain redirected {{\nmeta priority {first}-{last} counter drop\ntcp flags rst return\n\
-             meta priority {checked} meta priority set {deferred}\n}}\n\
-             chain priority_marks {{\ntype filter hook forward priority 300; policy accept;\n\
-             oifname != \"{weave}\" return\nmeta priority {deferred} return\n{of_ipvs}\
-             ct status & (snat | dnat | assured) == assured meta priority set {tracked} return\n\
-             meta l4proto udp ct status & (snat | dnat | confirmed) == confirmed meta priority set {tracked} return\n\
-             ct direction reply ct status dnat meta priority set {answer} return\n\
-             ct direction reply ct status snat meta priority set {checked}\n}}\n"
+            r#"
+            chain after_translation {{
+                type filter hook prerouting priority 300; policy accept;
+                iifname "{weave}" ct status dnat ct direction original goto redirected
+            }}
+            chain redirected {{
+                meta priority {first}-{last} counter drop
+                tcp flags rst return
+                meta priority {checked} meta priority set {deferred}
+            }}
+            "#
         )
     }
 
-    /// Returns whether the host is in a subnet only for its own containers. Their replies return
-    /// through it, so their published ports can see the client. After `expose`, a rule of the user
-    /// may lead to any container of any host.
+    /// Returns the chain that marks packets to pods as part of a tracked flow without NAT, or as
+    /// replies of a translated connection.
+    fn priority_marks_chain(&self) -> String {
+        let weave = &self.bridges.weave;
+        let [answer, checked, deferred, tracked] =
+            [ANSWER, CHECKED, DEFERRED, TRACKED].map(MarkText);
+        let mark_ipvs_replies = self.for_virtual_servers(&format!(
+            "ct direction reply meta priority set {answer} return"
+        ));
+
+        format!(
+            r#"
+            chain priority_marks {{
+                type filter hook forward priority 300; policy accept;
+                oifname != "{weave}" return
+                meta priority {deferred} return
+                {mark_ipvs_replies}
+                ct status & (snat | dnat | assured) == assured meta priority set {tracked} return
+                meta l4proto udp ct status & (snat | dnat | confirmed) == confirmed meta priority set {tracked} return
+                ct direction reply ct status dnat meta priority set {answer} return
+                ct direction reply ct status snat meta priority set {checked}
+            }}
+            "#
+        )
+    }
+
+    /// Returns whether the host is in a subnet only as the gateway of its own containers. Their
+    /// replies always return through this host, so clients of published ports need no masquerading.
+    /// After `weave expose` that is not certain: a user's rule may lead to a container on any host.
     fn is_only_gateway(&self, subnet: IpNetwork) -> bool {
         self.exposed
             .iter()
@@ -587,45 +794,67 @@ impl GatewayTable<'_> {
             .all(|address| !address.uses.contains(&Use::Expose))
     }
 
-    fn masquerading(&self, multicast: &str, local: &[IpNetwork]) -> String {
+    /// Returns the chain that masquerades traffic between the subnets and other networks.
+    ///
+    /// The first rule leaves Docker's containers on named networks to Docker's own NAT rules. The
+    /// second exempts frames that only cross the bridge, which this hook sees with br_netfilter and
+    /// without an incoming interface. Otherwise a container could get the host's address by sending
+    /// such a frame to a destination outside its subnet.
+    fn source_nat_chain(&self, multicast: &str, local: &[IpNetwork]) -> String {
         let ip = self.family;
-        let mut text =
-            "chain source_nat {\ntype nat hook postrouting priority 100; policy accept;\n"
-                .to_owned();
+        let weave = &self.bridges.weave;
+        let gateways = named_bridge::GROUP;
 
-        // Docker's own rules decide on its containers of named networks.
-        let _ = writeln!(text, "oifgroup {:#x} return", named_bridge::GROUP);
-        // With br_netfilter this hook also sees frames that only cross the bridge, which have no
-        // incoming interface. A container must not get the host's address by sending one to a
-        // destination outside its subnet.
-        let _ = writeln!(
-            text,
-            "oifname \"{}\" iif 0 fib saddr type != local ct status & dnat == 0 return",
-            self.bridges.weave
-        );
-
-        if !local.is_empty() {
+        let exempt_local = if local.is_empty() {
+            String::new()
+        } else {
             let local: Vec<_> = local.iter().map(ToString::to_string).collect();
-            let _ = writeln!(text, "{ip} daddr {{ {} }} return", local.join(", "));
-        }
+            format!("{ip} daddr {{ {} }} return", local.join(", "))
+        };
+        let masquerade_subnets: String = self
+            .subnets
+            .iter()
+            .filter(|subnet| subnet.masquerade)
+            .map(|subnet| self.masquerade_rules(subnet.network, multicast))
+            .collect();
 
-        for GatewaySubnet { network: net, .. } in
-            self.subnets.iter().filter(|subnet| subnet.masquerade)
-        {
-            let _ = writeln!(text, "{ip} saddr {net} {ip} daddr {multicast} return");
-            if self.is_only_gateway(*net) {
-                let weave = &self.bridges.weave;
-                let is_published = format!(
-                    "ct status dnat iif != 0 iifname != \"{weave}\" meta priority != {}",
-                    MarkText(SERVICE)
-                );
-                let _ = writeln!(text, "{ip} daddr {net} {is_published} return");
-            }
-            let _ = writeln!(text, "{ip} daddr {net} {ip} saddr != {net} masquerade");
-            let _ = writeln!(text, "{ip} saddr {net} {ip} daddr != {net} masquerade");
-        }
+        format!(
+            r#"
+            chain source_nat {{
+                type nat hook postrouting priority 100; policy accept;
+                oifgroup {gateways:#x} return
+                oifname "{weave}" iif 0 fib saddr type != local ct status & dnat == 0 return
+                {exempt_local}
+                {masquerade_subnets}
+            }}
+            "#
+        )
+    }
 
-        text + "}\n"
+    /// Returns the rules that masquerade traffic into and out of one subnet, except multicast.
+    fn masquerade_rules(&self, subnet: IpNetwork, multicast: &str) -> String {
+        let ip = self.family;
+        let weave = &self.bridges.weave;
+        let service = MarkText(SERVICE);
+
+        let exempt_published_ports = if self.is_only_gateway(subnet) {
+            format!(
+                r#"
+                {ip} daddr {subnet} ct status dnat iif != 0 iifname != "{weave}" meta priority != {service} return
+                "#
+            )
+        } else {
+            String::new()
+        };
+
+        format!(
+            r#"
+            {ip} saddr {subnet} {ip} daddr {multicast} return
+            {exempt_published_ports}
+            {ip} daddr {subnet} {ip} saddr != {subnet} masquerade
+            {ip} saddr {subnet} {ip} daddr != {subnet} masquerade
+            "#
+        )
     }
 }
 
@@ -661,6 +890,7 @@ mod tests {
         let ns = nl.ns();
         let foreign = "table ip foreign {\n\tchain c {\n\t\tip saddr 10.32.0.0/12 accept\n\t}\n}\n";
         nft::run_script(ns, foreign.to_owned()).await.unwrap();
+
         let all = [
             exposed("10.32.0.5/12", true),
             exposed("10.32.0.6/12", false),
@@ -668,6 +898,7 @@ mod tests {
             exposed("fd77::5/64", true),
         ];
         let secondary = BTreeSet::new();
+
         for _ in 0..2 {
             nft::run_script(
                 ns,
@@ -695,6 +926,7 @@ mod tests {
                 "for each family: {rules}"
             );
         }
+
         let local = ["10.32.0.0/13", "10.44.0.0/14"].map(|c| c.parse().unwrap());
         nft::run_script(
             ns,
@@ -709,6 +941,7 @@ mod tests {
             rules.contains("ip daddr { 10.32.0.0/13, 10.44.0.0/14 } return"),
             "{rules}"
         );
+
         // Masquerading of a subnet remains while one of its addresses requires it.
         nft::run_script(
             ns,
@@ -719,6 +952,7 @@ mod tests {
         .await
         .unwrap();
         assert_eq!(list(ns).await.matches("masquerade").count(), 2);
+
         nft::run_script(
             ns,
             script(ns, &bridges(), &[], &[], &secondary).await.unwrap(),
@@ -729,6 +963,7 @@ mod tests {
             !list(ns).await.contains("ct "),
             "a closed bridge needs no connection tracking"
         );
+
         clear(ns).await.unwrap();
         assert_eq!(list(ns).await, foreign);
     }
@@ -738,7 +973,8 @@ mod tests {
     async fn an_ipv6_table_that_cannot_be_removed_is_an_error() {
         use weave_netlink::nfnetlink::{message, number, text};
         let ns = weave_net_testkit::new_netns();
-        // Only the socket that has made a table with the flag "owner" can delete it.
+
+        // Only the socket that created a table with the flag "owner" can delete it.
         let table = [text(1, TABLE), number(2, 2)];
         let new = message(
             10 << 8,
@@ -748,15 +984,17 @@ mod tests {
             &table,
         );
         let batch = [message(16, 0, 0, 10, &[]), new, message(17, 0, 0, 10, &[])].concat();
+
         let owner = ns.run(move || {
             let socket = netlink_sys::Socket::new(netlink_sys::protocols::NETLINK_NETFILTER)?;
             weave_netlink::raw_netlink::exchange(&socket, &batch, |_| {}).map(|()| socket)
         });
         let owner = match owner.await.unwrap() {
-            // The flag exists since Linux 5.12, and no table can have an owner before.
+            // Kernels before Linux 5.12 don't support the flag, so there is nothing to test.
             Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => return,
             result => result.unwrap(),
         };
+
         assert!(clear(&ns).await.is_err());
         drop(owner);
         clear(&ns).await.unwrap();

@@ -20,11 +20,12 @@ const INPUT: &str = "WEAVE-INPUT";
 const FORWARD: &str = "WEAVE-FORWARD";
 /// Chain that accepts traffic to exposed subnets, as in Weave Net 2.8.
 const EXPOSE: &str = "WEAVE-EXPOSE";
-/// Rule with which Weave Net begins to accept forwarded packets, unless it enforces Kubernetes'
-/// policies.
+/// First of Weave Net's rules that accept forwarded packets. Weave Net omits it if it enforces
+/// Kubernetes' network policies.
 const WEAVE_NET_RULE: &str = "-A FORWARD -i weave -o weave -j ACCEPT";
 const CHAINS: [&str; 3] = [INPUT, FORWARD, EXPOSE];
-/// Parts of the messages with which `ip6tables` says that the kernel lacks IPv6 or its table.
+/// Parts of the messages with which `ip6tables` says that the kernel has no IPv6, or no IPv6
+/// `filter` table.
 const NO_TABLE: [&str; 2] = ["not supported", "does not exist"];
 /// Options that make iptables wait up to five seconds for its lock.
 const WAIT_FOR_LOCK: [&str; 2] = ["-w", "5"];
@@ -104,7 +105,7 @@ impl IptablesChains {
     /// another program had changed the rules.
     ///
     /// # Errors
-    /// The first error. All other tables are processed nevertheless.
+    /// The first error. A failure in one table doesn't stop the processing of the others.
     pub async fn reconcile(
         &mut self,
         ns: &Netns,
@@ -245,7 +246,7 @@ impl FilterTable {
     ) -> Result<Option<(IptablesPrograms, IptablesListing)>, NetError> {
         let family = nft::family(self.ipv6);
         let is_missing = if self.legacy {
-            // Listing a legacy table would create it.
+            // Ask `/proc` instead of iptables, because listing a legacy table would create it.
             !legacy(ns, family).await
         } else {
             nft::lacks_table(ns, family, "filter").await
@@ -256,7 +257,8 @@ impl FilterTable {
 
         let (programs, listed) = match self.programs.list_rules(ns).await {
             Err(NetError::NoProgram(_)) => {
-                // Some distributions have only the programs without a suffix, of either kind.
+                // Some distributions ship only the programs without a suffix, which may use either
+                // back end. Use them if their version shows the back end of this table.
                 let (list_program, restore) = if self.ipv6 {
                     ("ip6tables", "ip6tables-restore")
                 } else {
@@ -287,7 +289,8 @@ impl FilterTable {
             {
                 Ok(None)
             }
-            // The table contains rules that only `nft` can read: see `blocking_chains`.
+            // The table contains rules that only `nft` can read, so leave it alone.
+            // `blocking_chains` reports it if it drops weave's traffic.
             Err(NetError::Kernel { source, .. }) if source.to_string().contains("incompatible") => {
                 Ok(None)
             }
@@ -334,7 +337,8 @@ impl FilterTable {
             }
 
             text += &accept(chain, &format!("-i {weave} -o {weave}"));
-            // Docker's own rules decide what may leave its bridges, as some are internal.
+            // Don't accept traffic from Docker's bridges (`br-+`). Some of its networks are
+            // internal, so Docker's own rules must decide what may leave them.
             let _ = writeln!(
                 text,
                 ":{EXPOSE} - [0:0]\n-A {chain} ! -i br-+ -o {weave} -j {EXPOSE}"
@@ -412,10 +416,10 @@ impl IptablesListing {
 
     /// Returns the rule number for a jump from a built-in chain.
     ///
-    /// The jump takes the place of Weave Net's rules, so that the rules before them still hold. On
-    /// a Kubernetes node it comes after the rules of `weave-npc`, which enforce the network
-    /// policies until weave does. Otherwise it is first, except for the rules at the top that
-    /// [`goes_first`] selects.
+    /// The jump goes where Weave Net's rules are, so that the rules before those still apply. On a
+    /// Kubernetes node it comes after the rules of `weave-npc`, which enforce the network policies
+    /// until weave does. Otherwise it is first, except for the rules at the top that [`goes_first`]
+    /// selects.
     fn position(&self, chain: &str) -> usize {
         let start = format!("-A {chain} ");
         let rules: Vec<&str> = self
@@ -432,8 +436,8 @@ impl IptablesListing {
             .iter()
             .rposition(|rule| rule.contains(" -j WEAVE-NPC"));
         let up_to_npc = last_of_npc.map_or(0, |index| index + 1);
-        // The controller's rules rely on the fixed ones that follow them, which drop what it has
-        // not accepted.
+        // Also stay behind the fixed rules that follow the policy controller's, because they drop
+        // the packets that the controller has not accepted.
         let skipped = rules.iter().skip(up_to_npc).take_while(|rule| {
             goes_first(rule) || (last_of_npc.is_some() && weave_net_rules::is_fixed_rule(rule))
         });
@@ -502,7 +506,6 @@ pub(super) fn removal_script(
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-
     use super::*;
     use crate::gateway::GatewaySubnet;
     use weave_net_testkit::new_netns;
@@ -516,16 +519,18 @@ mod tests {
         "*filter\n:WEAVE-EXPOSE - [0:0]\n-A FORWARD -o weave -j WEAVE-EXPOSE\nCOMMIT\n";
 
     fn traffic(exposed: &[&str]) -> AcceptedTraffic {
-        let set = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         AcceptedTraffic {
             bridge: "weave".to_owned(),
             dns: Some(53),
-            dns_bridges: set(&["weave", "docker0"]),
-            subnets: Vec::from_iter(exposed.iter().map(|network| GatewaySubnet {
-                network: network.parse().unwrap(),
-                access: Use::Expose,
-                masquerade: true,
-            })),
+            dns_bridges: ["weave", "docker0"].map(str::to_owned).into(),
+            subnets: exposed
+                .iter()
+                .map(|network| GatewaySubnet {
+                    network: network.parse().unwrap(),
+                    access: Use::Expose,
+                    masquerade: true,
+                })
+                .collect(),
             ..AcceptedTraffic::default()
         }
     }
@@ -544,6 +549,7 @@ mod tests {
             restore(&ns, programs.restore, WEAVE_NET_RULES.to_owned())
                 .await
                 .unwrap();
+
             let mut installed = None;
             for exposed in [
                 &[][..],
@@ -563,6 +569,7 @@ mod tests {
                             .unwrap()
                     );
                 }
+
                 let rules = listed().await;
                 let first = |chain: &str| {
                     rules
@@ -581,11 +588,13 @@ mod tests {
                     1,
                     "{rules}"
                 );
+
                 let ipv4 = usize::from(!table.ipv6);
                 let family = exposed.iter().filter(|net| net.contains(':') == table.ipv6);
                 assert_eq!(count("--dport 53 -j ACCEPT"), 4 * ipv4, "{rules}");
                 assert_eq!(count("-A WEAVE-EXPOSE -d"), family.count(), "{rules}");
             }
+
             for damage in [
                 "*filter\n-F WEAVE-FORWARD\nCOMMIT\n",
                 "*filter\n-D INPUT -j WEAVE-INPUT\nCOMMIT\n",
@@ -600,6 +609,7 @@ mod tests {
                         .await
                         .is_ok()
                 );
+
                 restore(&ns, programs.restore, damage.to_owned())
                     .await
                     .unwrap();
@@ -615,6 +625,7 @@ mod tests {
                         .eq(listed().await.lines())
                 );
             }
+
             clear(&ns).await.unwrap();
             assert_eq!(listed().await, before);
         }
@@ -625,9 +636,11 @@ mod tests {
     async fn tables_that_drop_nothing_are_not_changed() {
         let ns = new_netns();
         let mut chains = IptablesChains::default();
+
         let outcome = chains
             .reconcile(&ns, &traffic(&["10.32.0.0/12"]), Backends::All)
             .await;
+
         assert!(!outcome.unwrap());
         assert!(!has_legacy(&ns).await);
         let rules = nft::run_program(&ns, "nft", &["list", "ruleset"], String::new()).await;
@@ -641,6 +654,7 @@ mod tests {
         let ns = new_netns();
         let script = "add table ip6 filter".to_owned();
         nft::run_script(&ns, script).await.unwrap();
+
         assert!(
             FilterTable {
                 ipv6: true,
@@ -657,7 +671,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_that_preceded_those_of_weave_net_still_hold() {
+    fn rules_that_preceded_those_of_weave_net_still_apply() {
         let own = "-A FORWARD -i eth0 -j DROP";
         assert_eq!(
             IptablesListing(format!("{own}\n{WEAVE_NET_RULE}\n")).position("FORWARD"),
@@ -681,6 +695,7 @@ mod tests {
 -A FORWARD -m conntrack --ctstate NEW -j KUBE-SERVICES
 -A FORWARD -j REJECT
 ";
+
         assert_eq!(IptablesListing(rules.to_owned()).position("FORWARD"), 8);
     }
 }

@@ -24,23 +24,30 @@ pub async fn prevent_masquerading(
         return Err(NetError::BadName(weave.to_owned()));
     }
 
-    let mut rules = String::new();
+    let chain = postrouting_chain(weave, addresses);
+    nft::run_script(ns, nft::replace_table("ip", TABLE, &chain)).await
+}
+
+/// Returns the chain that translates the source of packets within each subnet to itself.
+fn postrouting_chain(weave: &str, addresses: &[Cidr]) -> String {
+    let mut keep_sources = String::new();
     for address in addresses {
         let subnet = address.network();
-        rules +=
-            &format!("oifname \"{weave}\" ip saddr {subnet} ip daddr {subnet} snat to ip saddr\n");
+        keep_sources += &format!(
+            r#"
+            oifname "{weave}" ip saddr {subnet} ip daddr {subnet} snat to ip saddr
+            "#
+        );
     }
 
-    let table = format!(
-        "table ip {TABLE} {{
-            chain postrouting {{
-                type nat hook postrouting priority 99; policy accept;
-                {rules}
-            }}
+    format!(
+        r#"
+        chain postrouting {{
+            type nat hook postrouting priority 99; policy accept;
+            {keep_sources}
         }}
-        "
-    );
-    nft::run_script(ns, nft::delete_table("ip", TABLE) + &table).await
+        "#
+    )
 }
 
 /// Removes the rules. The veth pairs disappear together with the weave bridge.

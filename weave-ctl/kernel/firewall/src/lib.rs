@@ -1,4 +1,4 @@
-//! weave's own firewall rules, and its place in the host's other firewalls.
+//! weave's own firewall rules, and its integration with the host's other firewalls.
 //!
 //! Each module generates the nftables script of one table, which [`managed`] installs in one
 //! transaction and restores after a flush. [`gateway`] decides what passes between the weave
@@ -61,15 +61,16 @@ pub struct AcceptedTraffic {
 }
 
 impl AcceptedTraffic {
-    /// Returns the subnets for which the host is a router, and not only the place of services.
+    /// Returns the subnets to which the host routes traffic, leaving out those in which it only
+    /// runs services.
     fn routed(&self) -> impl Iterator<Item = &GatewaySubnet> {
         self.subnets
             .iter()
             .filter(|subnet| subnet.access != Use::Service)
     }
 
-    /// Returns each bridge from which containers send queries to WeaveDNS, after the port of
-    /// WeaveDNS.
+    /// Returns the port of WeaveDNS paired with each bridge from which containers send queries.
+    /// Returns nothing if WeaveDNS is disabled.
     fn dns_sources(&self) -> impl Iterator<Item = (u16, &str)> {
         let bridges = self.dns_bridges.iter();
         bridges.filter_map(|bridge| Some((self.dns?, bridge.as_str())))
@@ -100,7 +101,7 @@ impl AcceptedTraffic {
 /// rules of other modules, such as [`crate::gateway`] and [`crate::service`], stay.
 ///
 /// # Errors
-/// The first error. All other rules are removed nevertheless.
+/// The first error. A failure doesn't stop the removal of the other rules.
 pub async fn clear(ns: &Netns, bridge: &str) -> Result<(), NetError> {
     let mesh_ports = mesh_ports::clear(ns).await;
     let chains = iptables::clear(ns).await;

@@ -1,5 +1,8 @@
-//! Keeps tables of nftables as weave has written them, although other programs may flush or change
-//! them at any time.
+//! Keeps nftables tables as weave wrote them, although other programs may flush or change them at
+//! any time.
+//!
+//! [`NftTables`] names the tables that one script replaces. A [`ManagedTable`] runs that script and
+//! remembers how the kernel listed the result, so that it can detect a change and repair it.
 
 use weave_netlink::{NetError, Netns};
 
@@ -10,11 +13,13 @@ use crate::nft;
 pub struct NftTables {
     /// Family and name of each table.
     names: &'static [(&'static str, &'static str)],
-    /// Removes those parts from a listing that packets change, other than counters.
+    /// Strips from a listing the parts that change with traffic, such as the elements of dynamic
+    /// sets. `nft` itself already omits the counters.
     without_state: fn(&str) -> String,
 }
 
 impl NftTables {
+    /// Describes the tables with these families and names, without touching the kernel.
     pub const fn new(names: &'static [(&'static str, &'static str)]) -> Self {
         Self {
             names,
@@ -22,7 +27,7 @@ impl NftTables {
         }
     }
 
-    /// Compares only what a function leaves of a listing.
+    /// Sets the function that strips state from a listing before listings are compared.
     pub(crate) const fn compared_by(mut self, without_state: fn(&str) -> String) -> Self {
         self.without_state = without_state;
         self
@@ -58,15 +63,16 @@ impl NftTables {
 /// Last known state of the kernel's tables.
 #[derive(Debug)]
 enum ManagedTableState {
-    /// They may differ from the script.
+    /// The tables may differ from the script.
     Unknown,
+    /// The tables have been removed.
     Absent,
-    /// The script has run, and the kernel has then listed this; `None` if the listing has failed,
-    /// or a flush has preceded it.
+    /// The script has run. Contains the kernel's listing from right afterwards, or `None` if
+    /// listing failed or the tables had already been flushed.
     Installed(Option<String>),
 }
 
-/// [`NftTables`] with their wanted content.
+/// [`NftTables`] together with the script that defines their desired content.
 #[derive(Debug)]
 pub struct ManagedTable {
     tables: NftTables,
@@ -75,7 +81,7 @@ pub struct ManagedTable {
 }
 
 impl ManagedTable {
-    /// Takes charge of tables, without touching the kernel yet.
+    /// Starts managing these tables, without touching the kernel yet.
     #[must_use]
     pub fn new(tables: NftTables) -> Self {
         Self {
@@ -85,8 +91,8 @@ impl ManagedTable {
         }
     }
 
-    /// Assumes that the tables of an earlier daemon are correct until the next [`Self::set`].
-    /// Returns whether there are any.
+    /// Adopts the tables that an earlier daemon left, and assumes that they are correct until the
+    /// next [`Self::set`]. Returns whether any exist.
     pub async fn adopt(&mut self, ns: &Netns) -> bool {
         if let Some(listed) = self.tables.list(ns).await {
             self.state = ManagedTableState::Installed(Some(listed));
@@ -94,8 +100,8 @@ impl ManagedTable {
         self.is_installed()
     }
 
-    /// Runs a script that replaces the tables, or removes them for `None`. Returns false if they
-    /// were known to be like that.
+    /// Runs a script that replaces the tables, or removes them for `None`. Does nothing and returns
+    /// false if the tables are known to be in that state already.
     ///
     /// # Errors
     /// If `nft` is missing or fails. The next call tries again.
@@ -109,7 +115,7 @@ impl ManagedTable {
             return Ok(false);
         }
 
-        // A program that fails, or is cancelled, may have changed the tables nevertheless.
+        // Forget the state first: `nft` may change the tables even if it fails or is cancelled.
         self.invalidate();
         self.script.clone_from(&script);
         if let Some(script) = script {
@@ -146,7 +152,7 @@ impl ManagedTable {
         Some(self.set(ns, self.script.clone()).await.map(drop))
     }
 
-    /// Makes the next [`Self::set`] write the tables in any case.
+    /// Makes the next [`Self::set`] write the tables even if the script is unchanged.
     pub fn invalidate(&mut self) {
         self.state = ManagedTableState::Unknown;
     }
@@ -182,9 +188,11 @@ mod tests {
         let ns = nl.ns();
         let script =
             || Some(nft::delete_table("inet", "t") + "table inet t {\nchain c {\ncounter\n}\n}\n");
+
         let mut table = ManagedTable::new(TABLES);
         assert!(table.set(ns, script()).await.unwrap());
         assert!(!table.set(ns, script()).await.unwrap());
+
         for damage in ["flush ruleset", "flush chain inet t c"] {
             nft::run_script(ns, damage.to_owned()).await.unwrap();
             table.repair(ns).await.unwrap().unwrap();
@@ -201,7 +209,8 @@ mod tests {
         assert!(next.adopt(ns).await && next.set(ns, None).await.unwrap());
         assert_eq!(TABLES.list(ns).await, None);
 
-        // This leaves nothing to list, like a flush right after the installation.
+        // This script leaves no table to list, as if a flush had directly followed the
+        // installation.
         table
             .set(ns, Some("flush ruleset".to_owned()))
             .await

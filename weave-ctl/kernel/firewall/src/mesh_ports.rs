@@ -9,8 +9,8 @@
 //!
 //! The table also drops packets from other hosts to 127.0.0.0/8. The kernel accepts them if
 //! `route_localnet` is set, as kube-proxy does, and would expose services that listen only on the
-//! loopback interface. And it drops packets that enter the host at a port of the weave bridge,
-//! which the rules of [`crate::gateway`] do not see.
+//! loopback interface. Finally, it drops packets that enter the host directly at a port of the
+//! weave bridge, because the rules of [`crate::gateway`] match only the bridge itself.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -40,7 +40,7 @@ const EXTERNAL_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
-/// The table.
+/// The table `inet weave`. Its sets of refused senders are ignored when checking for changes.
 pub const TABLES: NftTables = NftTables::new(&[(FAMILY, TABLE)]).compared_by(refused::without_sets);
 
 /// Parameters of the rules.
@@ -50,16 +50,16 @@ pub struct MeshPorts {
     pub mesh: u16,
     /// Name of the weave bridge.
     pub bridge: String,
-    /// Peers that the operator has given. The interfaces that lead to them are external, except
-    /// bridges of containers.
+    /// Peer addresses that the operator has configured. An interface that leads to one of them
+    /// counts as external, unless it is a bridge for containers.
     pub given: Vec<SocketAddr>,
     /// Addresses of peers in containers, virtual machines or networks behind this host, which may
     /// use the ports.
     pub behind: TrustedSubnets,
     /// VXLAN traffic that must be encrypted; `None` without a password.
     pub encrypted: Option<EncryptedVxlan>,
-    /// Whether tenants can have addresses translated, as with the Services of Kubernetes. No
-    /// translation may then lead to the ports, or away from them.
+    /// Whether untrusted users can set up address translation, as with Kubernetes Services. If so,
+    /// the rules prevent any translation to or from the mesh ports.
     pub has_tenants: bool,
 }
 
@@ -73,7 +73,7 @@ pub async fn script(nl: &Netlink, links: &[Link], ports: &MeshPorts) -> String {
         })
         .collect();
 
-    // Most hosts have no such interface, and need no look-ups.
+    // Skip the route lookups if there is no candidate, as on most hosts.
     if !candidates.is_empty() {
         for peer in &ports.given {
             let flow = underlay::UnderlayFlow {
@@ -88,11 +88,11 @@ pub async fn script(nl: &Netlink, links: &[Link], ports: &MeshPorts) -> String {
         }
     }
 
-    script_text(ports, &external)
+    PortsTable::new(ports, &external).script()
 }
 
-/// Returns whether the route to a given peer makes an interface external. An empty bridge may get
-/// containers later.
+/// Returns whether an interface counts as external if the route to a configured peer uses it. An
+/// empty bridge never does, because containers may be attached to it later.
 fn may_lead_to_peers(link: &Link, links: &[Link], bridge: &str) -> bool {
     match link.kind.as_deref() {
         Some("bridge") => {
@@ -173,7 +173,7 @@ fn external(links: &[Link], bridge: &str, default_devices: &[u32]) -> ExternalIn
     for link in links {
         let is_ours =
             link.name == bridge || link.name.starts_with("vxlan-") || bandwidth::is_ifb(link);
-        // Packets from a bridge port have the bridge as their incoming interface.
+        // Skip bridge ports too: their packets have the bridge as their incoming interface.
         if is_ours || link.name == xfrm::device::NAME || is_bridge_port(link, links) {
             continue;
         }
@@ -220,14 +220,20 @@ fn is_named(link: &Link, prefix: &str, next: &[u8]) -> bool {
         .is_some_and(|byte| next.contains(&byte))
 }
 
-/// Returns the rules that close the ports of the weave bridge. A bridge hands frames for the group
-/// addresses of IEEE 802.1D to the host as if their port were an interface of its own.
+/// Returns the rules that drop packets which enter the host at a port of the weave bridge. A bridge
+/// delivers frames for the group addresses of IEEE 802.1D that way, as if the port were a
+/// standalone interface.
+///
+/// VXLAN devices of other programs may have the same name prefix as weave's, so on VXLAN devices
+/// only frames for those group addresses are dropped.
 fn bridge_port_rules() -> String {
-    let plugin = PLUGIN_HOST_END;
-    // VXLAN devices of other programs may have such a name, so only these frames are dropped there.
     format!(
-        "iifname \"{VETH_PREFIX}*\" drop\niifname \"{plugin}*\" drop\niifname \"{DATAPATH}\" drop\n\
-         iifname \"{VXLAN_PREFIX}*\" ether daddr 01:80:c2:00:00:00-01:80:c2:00:00:0f drop\n"
+        r#"
+        iifname "{VETH_PREFIX}*" drop
+        iifname "{PLUGIN_HOST_END}*" drop
+        iifname "{DATAPATH}" drop
+        iifname "{VXLAN_PREFIX}*" ether daddr 01:80:c2:00:00:00-01:80:c2:00:00:0f drop
+        "#
     )
 }
 
@@ -236,8 +242,8 @@ fn interface_set<'a>(names: impl Iterator<Item = &'a String>) -> String {
     // Names that are unsafe in a script are ignored; they do not occur in practice.
     names
         .filter(|name| nft::is_safe_name(name) && *name != "lo")
-        .fold("\"lo\"".to_owned(), |set, name| {
-            format!("{set}, \"{name}\"")
+        .fold(r#""lo""#.to_owned(), |set, name| {
+            format!(r#"{set}, "{name}""#)
         })
 }
 
@@ -255,8 +261,8 @@ fn behind_rules(ports: &MeshPorts, prefix: &str, address: &str, verdict: &str) -
 
 /// Returns the elements of the set of VXLAN ports.
 fn vxlan_ports(ports: &MeshPorts) -> String {
-    // The kernel encrypts whatever goes to the VXLAN port of a neighbour, which may differ from
-    // that of this host.
+    // Include the neighbours' VXLAN ports, which may differ from this host's, because the kernel
+    // encrypts any packet that is sent to them.
     let all: BTreeSet<String> = ports
         .encrypted
         .iter()
@@ -269,115 +275,290 @@ fn vxlan_ports(ports: &MeshPorts) -> String {
     all.into_iter().collect::<Vec<_>>().join(", ")
 }
 
-/// Returns a chain that judges packets to the mesh ports.
-fn chain(name: &str, rules: &str) -> String {
-    /// Accepts TCP replies to clients on other hosts whose local port equals the mesh port, because
-    /// replies open no connection. A fragment too short to contain the flags does not match.
-    const ACCEPT_REPLIES: &str = "tcp flags & (ack | rst) != 0x0 return";
+/// Rule that exempts TCP replies. A client on another host may happen to use the mesh port as its
+/// local port, and a reply cannot open a connection. A fragment too short to contain the flags does
+/// not match.
+const EXEMPT_REPLIES: &str = "tcp flags & (ack | rst) != 0x0 return";
 
-    format!("chain {name} {{\n{ACCEPT_REPLIES}\n{rules}}}\n")
-}
-
-/// Returns a chain that keeps other rules from translating packets to the mesh ports. A connection
-/// is translated only once, and this translation changes nothing. Those of kube-proxy come at
-/// priority -110 or later.
-fn pin_chain(name: &str, condition: &str, mesh: u16, vxlan: &str) -> String {
-    let rules = [("ipv4", "ip"), ("ipv6", "ip6")].map(|(family, ip)| {
-        let verdict = format!("meta nfproto {family} {condition}dnat {ip} to {ip} daddr");
-        format!("udp dport {{ {mesh}, {vxlan} }} {verdict}\ntcp dport {mesh} {verdict}\n")
-    });
-
-    format!(
-        "chain pin_{name} {{\ntype nat hook {name} priority -150; policy accept;\n{}}}\n",
-        rules.concat()
-    )
-}
-
-fn script_text(ports: &MeshPorts, external: &ExternalInterfaces) -> String {
-    let devices = interface_set(external.devices.iter());
-    let with_vrfs = interface_set(external.devices.iter().chain(&external.vrfs));
-    let from_behind = behind_rules(ports, "", "saddr", "return");
-    let to_behind = behind_rules(ports, "", "daddr", "counter drop");
-    // After NAT only connection tracking has the original address. The rule is omitted if not
-    // needed, because connection tracking costs performance.
-    let from_behind_before_nat = behind_rules(ports, "ct original ", "saddr", "return");
-
-    let mesh = ports.mesh;
-    let vxlan = vxlan_ports(ports);
-    let hook = |name: &str, priority: i32, first: &str, chain: &str, last: &str| {
-        format!(
-            "chain {name} {{\ntype filter hook {name} priority {priority}; policy accept;\n{first}\
-             udp dport {{ {mesh}, {vxlan} }} jump {chain}\ntcp dport {mesh} jump {chain}\n{last}}}\n"
-        )
-    };
-    let if_encrypted = |rules: &str| match ports.encrypted {
-        Some(_) => rules.replace("PORTS", &vxlan),
-        None => String::new(),
-    };
-
-    // Each segment of ESP passes the hooks, so there is one chain for each, which the overlay's
-    // packets leave early. VXLAN packets of the kernel belong to the sender of the inner packet,
-    // and are recognised by their priority.
-    let accept_own = format!("meta priority {:x}:0 accept\n", VXLAN_PRIORITY >> 16);
-    let cards = interface_set(external.devices.iter().filter(|name| *name != DATAPATH));
-    let mut arriving = String::new();
-    if !ports.has_tenants {
-        arriving += &format!("udp dport {mesh} iifname {{ {cards} }} accept\n");
+/// Chain that drops packets from other hosts to the loopback addresses.
+const LOOPBACK_CHAIN: &str = r#"
+    chain prerouting {
+        type filter hook prerouting priority -300; policy accept;
+        ip daddr 127.0.0.0/8 iifname != "lo" fib saddr type != local counter drop
     }
-    arriving += &if_encrypted(&format!("meta l4proto 50 iifname {{ {cards} }} accept\n"));
-    arriving += &bridge_port_rules();
-    let leaving = if_encrypted(clear_vxlan::OUTGOING) + &accept_own;
+"#;
 
-    let (pinned, translated) = if ports.has_tenants {
-        (
-            pin_chain("prerouting", "fib daddr type local ", mesh, &vxlan)
-                + &pin_chain("output", "", mesh, &vxlan),
-            format!(
-                "ct status dnat oifname != \"{}\" counter drop\n",
-                ports.bridge
-            ),
+/// Returns the rule that accepts the kernel's own VXLAN packets. It recognises them by their
+/// priority, because their socket's owner is whichever user sent the inner packet.
+fn own_vxlan_rule() -> String {
+    format!("meta priority {:x}:0 accept", VXLAN_PRIORITY >> 16)
+}
+
+/// Everything that is needed to generate the table. The strings are elements of nftables sets.
+///
+/// Every ESP segment passes the hooks, so to keep the overlay fast each hook has only one filter
+/// chain, which accepts the overlay's packets early.
+struct PortsTable<'a> {
+    ports: &'a MeshPorts,
+    /// VXLAN ports of this host and its neighbours.
+    vxlan: String,
+    /// External interfaces.
+    devices: String,
+    /// External interfaces and VRF devices.
+    with_vrfs: String,
+    /// External interfaces except the Open vSwitch datapath.
+    cards: String,
+}
+
+impl<'a> PortsTable<'a> {
+    fn new(ports: &'a MeshPorts, external: &ExternalInterfaces) -> Self {
+        Self {
+            ports,
+            vxlan: vxlan_ports(ports),
+            devices: interface_set(external.devices.iter()),
+            with_vrfs: interface_set(external.devices.iter().chain(&external.vrfs)),
+            cards: interface_set(external.devices.iter().filter(|name| *name != DATAPATH)),
+        }
+    }
+
+    /// Returns the script that replaces the table.
+    fn script(&self) -> String {
+        let content: [String; 12] = [
+            refused::sets(),
+            self.pin_chains(),
+            self.local_delivery_chain(),
+            self.transit_chain(),
+            Self::local_sender_chain(),
+            self.after_nat_chain(),
+            self.ports
+                .encrypted
+                .iter()
+                .map(EncryptedVxlan::chains)
+                .collect(),
+            self.input_chain(),
+            self.forward_chain(),
+            self.output_chain(),
+            self.postrouting_chain(),
+            LOOPBACK_CHAIN.to_owned(),
+        ];
+
+        nft::replace_table(FAMILY, TABLE, &content.concat())
+    }
+
+    /// Returns the chains that keep tenants' NAT rules from translating packets to the mesh ports.
+    ///
+    /// A connection is translated only once, so these chains translate it to its own destination
+    /// first. kube-proxy's chains run at priority -110 or later.
+    fn pin_chains(&self) -> String {
+        if !self.ports.has_tenants {
+            return String::new();
+        }
+
+        let mesh = self.ports.mesh;
+        let vxlan = &self.vxlan;
+
+        format!(
+            r#"
+            chain pin_prerouting {{
+                type nat hook prerouting priority -150; policy accept;
+                udp dport {{ {mesh}, {vxlan} }} meta nfproto ipv4 fib daddr type local dnat ip to ip daddr
+                tcp dport {mesh} meta nfproto ipv4 fib daddr type local dnat ip to ip daddr
+                udp dport {{ {mesh}, {vxlan} }} meta nfproto ipv6 fib daddr type local dnat ip6 to ip6 daddr
+                tcp dport {mesh} meta nfproto ipv6 fib daddr type local dnat ip6 to ip6 daddr
+            }}
+            chain pin_output {{
+                type nat hook output priority -150; policy accept;
+                udp dport {{ {mesh}, {vxlan} }} meta nfproto ipv4 dnat ip to ip daddr
+                tcp dport {mesh} meta nfproto ipv4 dnat ip to ip daddr
+                udp dport {{ {mesh}, {vxlan} }} meta nfproto ipv6 dnat ip6 to ip6 daddr
+                tcp dport {mesh} meta nfproto ipv6 dnat ip6 to ip6 daddr
+            }}
+            "#
         )
-    } else {
-        Default::default()
-    };
+    }
 
-    [
-        nft::delete_table(FAMILY, TABLE),
-        format!("table {FAMILY} {TABLE} {{\n"),
-        refused::sets(),
-        pinned,
-        chain(
-            "to_host",
-            &format!("{translated}iifname {{ {with_vrfs} }} return\n{from_behind}{}counter drop\n", refused::rules(&ports.bridge)),
-        ),
-        // Traffic between containers is not restricted.
-        chain(
-            "through_host",
-            &format!(
-                "{translated}{from_behind}iifname {{ {with_vrfs} }} return\noifname {{ {devices} }} counter drop\n{to_behind}"
-            ),
-        ),
-        chain("from_host", "meta skuid != 0 counter drop\n"),
-        // Networks behind this host may use the ports with their own addresses, but not with an
-        // address of this host.
-        chain(
-            "after_nat",
-            &format!(
-                "meta skuid 0 return\n{from_behind_before_nat}iifname {{ {devices} }} fib saddr type local counter drop\n"
-            ),
-        ),
-        ports.encrypted.iter().map(EncryptedVxlan::chains).collect(),
-        hook("input", -10, &arriving, "to_host", &if_encrypted(clear_vxlan::INCOMING)),
-        hook("forward", -10, "", "through_host", ""),
-        // Runs after all chains that can change the route.
-        hook("output", 1000, &leaving, "from_host", &if_encrypted(clear_vxlan::QUOTING)),
-        // Runs directly after source NAT (priority 100).
-        hook("postrouting", 101, &accept_own, "after_nat", ""),
-        "chain prerouting {\ntype filter hook prerouting priority -300; policy accept;\n\
-         ip daddr 127.0.0.0/8 iifname != \"lo\" fib saddr type != local counter drop\n}\n}\n"
-            .to_owned(),
-    ]
-    .concat()
+    /// Returns the chain for packets to this host's mesh ports. It allows other hosts and the peers
+    /// behind this host, and records the senders that it drops.
+    fn local_delivery_chain(&self) -> String {
+        let with_vrfs = &self.with_vrfs;
+        let drop_translated = self.translated_rule();
+        let exempt_peers_behind = behind_rules(self.ports, "", "saddr", "return");
+        let record_sender = refused::rules(&self.ports.bridge);
+
+        format!(
+            r#"
+            chain to_host {{
+                {EXEMPT_REPLIES}
+                {drop_translated}
+                iifname {{ {with_vrfs} }} return
+                {exempt_peers_behind}
+                {record_sender}
+                counter drop
+            }}
+            "#
+        )
+    }
+
+    /// Returns the chain that keeps containers and virtual machines from reaching the mesh ports of
+    /// other peers through this host. Traffic between containers is not restricted.
+    fn transit_chain(&self) -> String {
+        let devices = &self.devices;
+        let with_vrfs = &self.with_vrfs;
+        let drop_translated = self.translated_rule();
+        let exempt_peers_behind = behind_rules(self.ports, "", "saddr", "return");
+        let drop_to_peers_behind = behind_rules(self.ports, "", "daddr", "counter drop");
+
+        format!(
+            r#"
+            chain through_host {{
+                {EXEMPT_REPLIES}
+                {drop_translated}
+                {exempt_peers_behind}
+                iifname {{ {with_vrfs} }} return
+                oifname {{ {devices} }} counter drop
+                {drop_to_peers_behind}
+            }}
+            "#
+        )
+    }
+
+    /// Returns the chain that keeps local users other than root from sending to mesh ports.
+    fn local_sender_chain() -> String {
+        format!(
+            r#"
+            chain from_host {{
+                {EXEMPT_REPLIES}
+                meta skuid != 0 counter drop
+            }}
+            "#
+        )
+    }
+
+    /// Returns the chain for forwarded packets after source NAT. Networks behind this host may use
+    /// the ports with their own addresses, but not with an address of this host.
+    fn after_nat_chain(&self) -> String {
+        let devices = &self.devices;
+        // After NAT, only connection tracking knows the original source. Without peers behind this
+        // host there is no such rule, which avoids the cost of connection tracking.
+        let exempt_peers_behind = behind_rules(self.ports, "ct original ", "saddr", "return");
+
+        format!(
+            r#"
+            chain after_nat {{
+                {EXEMPT_REPLIES}
+                meta skuid 0 return
+                {exempt_peers_behind}
+                iifname {{ {devices} }} fib saddr type local counter drop
+            }}
+            "#
+        )
+    }
+
+    /// Returns the base chain for packets to this host. IP protocol 50 is ESP.
+    fn input_chain(&self) -> String {
+        let mesh = self.ports.mesh;
+        let vxlan = &self.vxlan;
+        let cards = &self.cards;
+
+        let accept_sleeve = if self.ports.has_tenants {
+            String::new()
+        } else {
+            format!("udp dport {mesh} iifname {{ {cards} }} accept")
+        };
+        let accept_esp = self.if_encrypted(format!("meta l4proto 50 iifname {{ {cards} }} accept"));
+        let drop_from_bridge_ports = bridge_port_rules();
+        let check_encryption = self.if_encrypted(clear_vxlan::incoming_rule(vxlan));
+
+        format!(
+            r#"
+            chain input {{
+                type filter hook input priority -10; policy accept;
+                {accept_sleeve}
+                {accept_esp}
+                {drop_from_bridge_ports}
+                udp dport {{ {mesh}, {vxlan} }} jump to_host
+                tcp dport {mesh} jump to_host
+                {check_encryption}
+            }}
+            "#
+        )
+    }
+
+    /// Returns the base chain for forwarded packets.
+    fn forward_chain(&self) -> String {
+        let mesh = self.ports.mesh;
+        let vxlan = &self.vxlan;
+
+        format!(
+            r#"
+            chain forward {{
+                type filter hook forward priority -10; policy accept;
+                udp dport {{ {mesh}, {vxlan} }} jump through_host
+                tcp dport {mesh} jump through_host
+            }}
+            "#
+        )
+    }
+
+    /// Returns the base chain for packets from this host. It runs after all chains that can change
+    /// the route.
+    fn output_chain(&self) -> String {
+        let mesh = self.ports.mesh;
+        let vxlan = &self.vxlan;
+        let check_encryption = self.if_encrypted(clear_vxlan::outgoing_rule(vxlan));
+        let accept_own_vxlan = own_vxlan_rule();
+        let check_icmp_errors = self.if_encrypted(clear_vxlan::icmp_error_rules(vxlan));
+
+        format!(
+            r#"
+            chain output {{
+                type filter hook output priority 1000; policy accept;
+                {check_encryption}
+                {accept_own_vxlan}
+                udp dport {{ {mesh}, {vxlan} }} jump from_host
+                tcp dport {mesh} jump from_host
+                {check_icmp_errors}
+            }}
+            "#
+        )
+    }
+
+    /// Returns the base chain that runs directly after source NAT, whose priority is 100.
+    fn postrouting_chain(&self) -> String {
+        let mesh = self.ports.mesh;
+        let vxlan = &self.vxlan;
+        let accept_own_vxlan = own_vxlan_rule();
+
+        format!(
+            r#"
+            chain postrouting {{
+                type filter hook postrouting priority 101; policy accept;
+                {accept_own_vxlan}
+                udp dport {{ {mesh}, {vxlan} }} jump after_nat
+                tcp dport {mesh} jump after_nat
+            }}
+            "#
+        )
+    }
+
+    /// Returns the rule that drops packets which a tenant's NAT rule has directed to a mesh port,
+    /// unless they go to a container. Returns nothing if there are no tenants.
+    fn translated_rule(&self) -> String {
+        if !self.ports.has_tenants {
+            return String::new();
+        }
+
+        let bridge = &self.ports.bridge;
+        format!(r#"ct status dnat oifname != "{bridge}" counter drop"#)
+    }
+
+    /// Returns `rules` if VXLAN must be encrypted, and nothing otherwise.
+    fn if_encrypted(&self, rules: String) -> String {
+        match self.ports.encrypted {
+            Some(_) => rules,
+            None => String::new(),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -435,6 +616,7 @@ mod tests {
             link(21, "blue", "vrf", 0),
             link(22, "eth1", "veth", 21),
         ];
+
         let found = external(&links, "weave", &[16]);
         let devices: Vec<&str> = found.devices.iter().map(String::as_str).collect();
         assert_eq!(
@@ -460,10 +642,13 @@ mod tests {
             link(9, "weave", "bridge", 0),
             link(10, "vxlan-6784", "vxlan", 9),
         ];
-        let found = links
+
+        let found: Vec<u32> = links
             .iter()
-            .filter(|link| may_lead_to_peers(link, &links, "weave"));
-        assert_eq!(Vec::from_iter(found.map(|link| link.index)), [1, 2, 3]);
+            .filter(|link| may_lead_to_peers(link, &links, "weave"))
+            .map(|link| link.index)
+            .collect();
+        assert_eq!(found, [1, 2, 3]);
     }
 
     #[test]
@@ -482,11 +667,13 @@ mod tests {
             link(2, "eth0", "veth", 0),
             link(3, "blue", "vrf", 0),
         ];
+
         for behind in ["", "10.0.0.0/8,10.1.0.0/16,fd00::/64"] {
             let script = script(&nl, &links, &ports(behind)).await;
             for _ in 0..2 {
                 nft::run_script(nl.ns(), script.clone()).await.unwrap();
             }
+
             let shown = list(nl.ns()).await.unwrap();
             assert_eq!(
                 shown.matches("ip6 saddr fd00::/64").count(),
@@ -499,12 +686,14 @@ mod tests {
             );
             assert_eq!(dropped_packets(&shown), 0);
         }
-        // Neighbours with other ports, of which one is this host's port of the mesh.
+
+        // Add neighbours with other VXLAN ports, one of which equals this host's mesh port.
         let mut ports = ports("");
         let neighbours = [6783, 7001].map(|port| SocketAddr::from(([198, 51, 100, 1], port)));
         if let Some(encrypted) = &mut ports.encrypted {
             encrypted.neighbours = neighbours.into();
         }
+
         nft::run_script(nl.ns(), script(&nl, &links, &ports).await)
             .await
             .unwrap();
@@ -513,6 +702,7 @@ mod tests {
             ports.encrypted.is_none() || shown.contains("6784, 7001 } jump from_host"),
             "{shown}"
         );
+
         clear(nl.ns()).await.unwrap();
         clear(nl.ns()).await.unwrap();
         assert_eq!(list(nl.ns()).await, None);

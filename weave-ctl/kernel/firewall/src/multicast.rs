@@ -33,10 +33,13 @@ pub async fn accept_only_from(ns: &Netns, ifname: &str, addresses: &[IpNetwork])
 /// Changes the subnets of an existing filter. An interface without a filter does not get one.
 pub async fn update(ns: &Netns, ifname: &str, addresses: &[IpNetwork]) {
     if let Some(table) = table(ifname) {
-        // Without the table, the first command fails, and with it the transaction.
+        // If the table doesn't exist, the deletion fails and aborts the whole transaction.
+        let create = rules(&table, ifname, addresses);
         let script = format!(
-            "delete table inet {table}\n{}",
-            rules(&table, ifname, addresses)
+            r#"
+            delete table inet {table}
+            {create}
+            "#
         );
         apply(ns, ifname, script).await;
     }
@@ -56,34 +59,48 @@ fn table(ifname: &str) -> Option<String> {
 
 /// Returns the script that creates the table.
 fn rules(table: &str, ifname: &str, addresses: &[IpNetwork]) -> String {
-    let mut text = format!(
-        "table inet {table} {{\nchain input {{\ntype filter hook input priority 0; policy accept;\n"
-    );
+    let filters = nft::FAMILIES
+        .map(|(family, multicast)| family_rules(ifname, addresses, family, multicast))
+        .concat();
 
-    for (family, multicast) in nft::FAMILIES {
-        let from = format!("iifname \"{ifname}\" {family} daddr {multicast}");
-        let subnets: Vec<String> = addresses
-            .iter()
-            .filter(|address| nft::family(address.is_ipv6()) == family)
-            .copied()
-            .map(network_of)
-            .collect();
+    format!(
+        r#"
+        table inet {table} {{
+            chain input {{
+                type filter hook input priority 0; policy accept;
+                {filters}
+            }}
+        }}
+        "#
+    )
+}
 
-        if family == "ip6" {
-            // A container without IPv6 addresses from weave may configure its own.
-            if subnets.is_empty() {
-                continue;
-            }
-            let _ = writeln!(text, "{from} {ESSENTIAL} accept");
+/// Returns the rules for one IP family, whose multicast range is `multicast`.
+fn family_rules(ifname: &str, addresses: &[IpNetwork], family: &str, multicast: &str) -> String {
+    let is_multicast = format!(r#"iifname "{ifname}" {family} daddr {multicast}"#);
+    let subnets: Vec<String> = addresses
+        .iter()
+        .filter(|address| nft::family(address.is_ipv6()) == family)
+        .copied()
+        .map(network_of)
+        .collect();
+
+    let mut rules = String::new();
+    if family == "ip6" {
+        // Don't filter IPv6 if weave has assigned no IPv6 address, because the container may
+        // configure its own.
+        if subnets.is_empty() {
+            return rules;
         }
-
-        for subnet in subnets {
-            let _ = writeln!(text, "{from} {family} saddr {subnet} accept");
-        }
-        let _ = writeln!(text, "{from} drop");
+        let _ = writeln!(rules, "{is_multicast} {ESSENTIAL} accept");
     }
 
-    text + "}\n}\n"
+    for subnet in subnets {
+        let _ = writeln!(rules, "{is_multicast} {family} saddr {subnet} accept");
+    }
+    let _ = writeln!(rules, "{is_multicast} drop");
+
+    rules
 }
 
 async fn apply(ns: &Netns, ifname: &str, script: String) {
@@ -121,11 +138,13 @@ mod tests {
             .map(|out| String::from_utf8(out.stdout).unwrap())
             .unwrap()
         };
+
         // The second subnet is within the first: an nftables interval set would refuse such
         // overlaps.
-        let one = "10.32.0.5/12".parse().unwrap();
-        let two = "10.33.0.5/24".parse().unwrap();
-        accept_only_from(&ns, "ethwe", &[one, two]).await;
+        let wide = "10.32.0.5/12".parse().unwrap();
+        let narrow = "10.33.0.5/24".parse().unwrap();
+
+        accept_only_from(&ns, "ethwe", &[wide, narrow]).await;
         let both = list().await;
         let accept = |net: &str| format!("ip daddr 224.0.0.0/4 ip saddr {net} accept");
         assert!(both.contains(&accept("10.32.0.0/12")), "{both}");
@@ -134,12 +153,15 @@ mod tests {
             both.contains("iifname \"ethwe\" ip daddr 224.0.0.0/4 drop"),
             "{both}"
         );
-        accept_only_from(&ns, "ethwe", &[one]).await;
+
+        accept_only_from(&ns, "ethwe", &[wide]).await;
         assert!(!list().await.contains("10.33.0.0/24"));
-        update(&ns, "ethwe", &[one, "fd00::5/64".parse().unwrap()]).await;
+
+        update(&ns, "ethwe", &[wide, "fd00::5/64".parse().unwrap()]).await;
         assert!(list().await.contains("ip6 saddr fd00::/64 accept"));
+
         clear(&ns, "ethwe").await;
-        update(&ns, "ethwe", &[one]).await;
+        update(&ns, "ethwe", &[wide]).await;
         assert_eq!(list().await, "");
     }
 }

@@ -1,8 +1,8 @@
-//! The nftables table `inet weave-gateways`. It gives Docker's own rules the effect that they have
-//! on an ordinary bridge, and keeps the host from routing strangers into a network.
+//! The nftables table `inet weave-gateways`, for the Docker bridges that serve as gateways of named
+//! networks. It makes Docker's own rules work as they do on an ordinary bridge, and keeps the host
+//! from routing outside traffic into a named network.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 
 use weave_common::policy::mark::{ANSWER, MarkText};
 use weave_host_net::device_names::GWBRIDGE;
@@ -16,7 +16,7 @@ use crate::nft;
 const FAMILY: &str = "inet";
 const TABLE: &str = "weave-gateways";
 
-/// The table.
+/// The table `inet weave-gateways`.
 pub const TABLES: NftTables = NftTables::new(&[(FAMILY, TABLE)]);
 
 /// Returns the script that replaces the table for gateways with these subnets; `None` if there are
@@ -35,51 +35,86 @@ pub fn script(
         return None;
     }
 
-    // A bridge hands frames for these groups to the host at the port itself, where the gate doesn't
-    // see them (IEEE 802.1Q 8.6.3).
-    let mut arriving =
-        "iifname \"veth*\" ether daddr 01:80:c2:00:00:00-01:80:c2:00:00:0f drop\n".to_owned();
+    let chains = [
+        arriving_chain(bridge, mac, subnets),
+        routed_chain(docker_bridge),
+        hairpin_chain(bridge),
+    ];
+    Some(nft::replace_table(FAMILY, TABLE, &chains.concat()))
+}
 
-    // With br_netfilter, Docker would masquerade the frames that only cross the weave bridge, as
-    // they leave by another device than its own. Those to and from the gateway would also be
-    // tracked twice.
-    let _ = writeln!(
-        arriving,
-        "iifname != \"{bridge}\" return\nether daddr {} return",
-        mac_text(mac)
-    );
+/// Returns the chain for packets that arrive at the host, before connection tracking.
+///
+/// The first rule drops frames for the reserved group addresses. A bridge delivers those to the
+/// host at the port itself, where they would bypass weave's other filters (IEEE 802.1Q 8.6.3).
+///
+/// The other rules turn off tracking for frames of the named networks that only cross the weave
+/// bridge. With br_netfilter, Docker would masquerade them, because they leave by a device other
+/// than Docker's bridge. Frames to and from the gateway would also be tracked twice.
+fn arriving_chain(bridge: &str, mac: Mac, subnets: &BTreeSet<IpNetwork>) -> String {
+    let mac = mac_text(mac);
+
+    let mut untrack_subnets = String::new();
     for subnet in subnets {
         let ip = nft::family(subnet.is_ipv6());
-        let _ = writeln!(
-            arriving,
-            "{ip} saddr {subnet} notrack\n{ip} daddr {subnet} notrack"
+        untrack_subnets += &format!(
+            r#"
+            {ip} saddr {subnet} notrack
+            {ip} daddr {subnet} notrack
+            "#
         );
     }
 
-    // Without its proxy, Docker relies on the bridge to translate the replies between neighbours,
-    // which never cross it here. The same holds for clients of other runtimes, which reach the host
-    // through the weave bridge.
-    let hairpin = format!(
-        "oifgroup {GROUP:#x} ct status dnat iifgroup {GROUP:#x} masquerade\n\
-         oifgroup {GROUP:#x} ct status dnat iifname \"{bridge}\" masquerade\n"
-    );
+    format!(
+        r#"
+        chain arriving {{
+            type filter hook prerouting priority -301; policy accept;
+            iifname "veth*" ether daddr 01:80:c2:00:00:00-01:80:c2:00:00:0f drop
+            iifname != "{bridge}" return
+            ether daddr {mac} return
+            {untrack_subnets}
+        }}
+        "#
+    )
+}
 
-    // Docker relies on the policy of `FORWARD` before release 28, and has no rules for IPv6 before 27.
-    // Without this, a machine with a route to the subnet would reach the ports that aren't
-    // published, and containers those of the default network.
+/// Returns the chain that lets routed connections into a named network only through published
+/// ports.
+///
+/// Docker before release 28 relies on the policy of the chain `FORWARD` for that, and before 27 has
+/// no rules for IPv6. Without this chain, a machine with a route to the subnet could reach
+/// unpublished ports, and the network's containers could reach those of Docker's default network.
+fn routed_chain(docker_bridge: &str) -> String {
     let answer = MarkText(ANSWER);
-    let routed = format!(
-        "oifgroup {GROUP:#x} ct direction reply ct status dnat meta priority set {answer}\n\
-         ct state established,related return\nct status dnat return\noifgroup {GROUP:#x} drop\n\
-         iifgroup {GROUP:#x} oifname {{ \"{docker_bridge}\", \"{}\" }} drop\n",
-        GWBRIDGE
-    );
 
-    let deletion = nft::delete_table(FAMILY, TABLE);
-    Some(format!(
-        "{deletion}table {FAMILY} {TABLE} {{\n\
-         chain arriving {{\ntype filter hook prerouting priority -301; policy accept;\n{arriving}}}\n\
-         chain routed {{\ntype filter hook forward priority -1; policy accept;\n{routed}}}\n\
-         chain hairpin {{\ntype nat hook postrouting priority 101; policy accept;\n{hairpin}}}\n}}\n"
-    ))
+    format!(
+        r#"
+        chain routed {{
+            type filter hook forward priority -1; policy accept;
+            oifgroup {GROUP:#x} ct direction reply ct status dnat meta priority set {answer}
+            ct state established,related return
+            ct status dnat return
+            oifgroup {GROUP:#x} drop
+            iifgroup {GROUP:#x} oifname {{ "{docker_bridge}", "{GWBRIDGE}" }} drop
+        }}
+        "#
+    )
+}
+
+/// Returns the chain that masquerades containers' connections to published ports, so that the
+/// replies return through the host.
+///
+/// Without its userland proxy, Docker relies on its bridge to translate the replies between two
+/// containers, but here those replies never cross that bridge. The same applies to containers of
+/// other runtimes, which reach the host through the weave bridge.
+fn hairpin_chain(bridge: &str) -> String {
+    format!(
+        r#"
+        chain hairpin {{
+            type nat hook postrouting priority 101; policy accept;
+            oifgroup {GROUP:#x} ct status dnat iifgroup {GROUP:#x} masquerade
+            oifgroup {GROUP:#x} ct status dnat iifname "{bridge}" masquerade
+        }}
+        "#
+    )
 }

@@ -1,5 +1,9 @@
-//! Runs the command line programs `nft`, `iptables` and `firewall-cmd`. Each script is one
-//! transaction.
+//! Runs the command line programs `nft`, `iptables` and `firewall-cmd` in a network namespace,
+//! with a time limit, and provides the parts that all nftables scripts share.
+//!
+//! `nft` runs each script as one transaction. It ignores indentation and blank lines, and a newline
+//! ends a rule. So the templates in this crate put each placeholder for rules on a line of its own,
+//! where it may expand to any number of rules, or to none.
 
 use std::io::{self, ErrorKind};
 use std::process::Stdio;
@@ -18,12 +22,14 @@ use weave_process::time_limit;
 /// Time limit of one run of a program. Listing the rules of thousands of Kubernetes Services takes
 /// several seconds.
 const TIME_LIMIT: Duration = Duration::from_secs(30);
-/// Time limit for a while after a program has reached [`TIME_LIMIT`]. The programs share the
-/// kernel's locks and so hang together, and a start of the daemon runs a dozen of them.
+/// Time limit that applies for a while after a program has reached [`TIME_LIMIT`]. The programs
+/// share the kernel's locks, so the next ones would probably hang too, and the daemon runs a dozen
+/// of them at startup.
 const SHORT_LIMIT: Duration = Duration::from_secs(3);
+/// How long `SHORT_LIMIT` applies.
 const SHORT_LIMIT_LASTS: Duration = Duration::from_secs(60);
 
-/// Time at which a program has last reached [`TIME_LIMIT`].
+/// When a program last reached [`TIME_LIMIT`].
 static HUNG_AT: Mutex<Option<Instant>> = Mutex::new(None);
 
 /// Families of nftables, with their multicast addresses.
@@ -87,8 +93,8 @@ pub async fn list(
     run_program(ns, "nft", args, String::new()).await.ok()
 }
 
-/// Returns true if the namespace certainly has no such table. Most hosts have none of the optional
-/// ones, and the kernel answers much faster than a program starts.
+/// Returns true if the namespace certainly has no such table. This asks the kernel directly, which
+/// is much faster than starting `nft` for an optional table that most hosts don't have.
 pub async fn lacks_table(ns: &Netns, family: &'static str, table: &'static str) -> bool {
     matches!(
         ns.run(move || is_missing(family, table)).await,
@@ -147,6 +153,21 @@ pub(crate) fn delete_table(family: &str, table: &str) -> String {
     format!("add table {family} {table}\ndelete table {family} {table}\n")
 }
 
+/// Returns a script that replaces a table, whether or not it exists, with one that has this
+/// content.
+pub(crate) fn replace_table(family: &str, table: &str, content: &str) -> String {
+    let delete = delete_table(family, table);
+
+    format!(
+        r#"
+        {delete}
+        table {family} {table} {{
+            {content}
+        }}
+        "#
+    )
+}
+
 /// Returns whether a name can be used in a script without quoting.
 pub(crate) fn is_safe_name(name: &str) -> bool {
     !name.is_empty()
@@ -165,7 +186,7 @@ async fn output(program: &str, mut child: Child, input: &str) -> io::Result<Stri
     let group = child.id().map(|id| Pid::from_raw(id.cast_signed()));
     let stdin = child.stdin.take();
     let write = async {
-        // A program that ends before it has read everything explains that on its error output.
+        // Ignore write errors: a program that exits early explains why on its standard error.
         let _ = stdin?.write_all(input.as_bytes()).await;
         Some(())
     };
@@ -189,7 +210,7 @@ async fn output(program: &str, mut child: Child, input: &str) -> io::Result<Stri
     };
 
     let out = out.map_err(|why| {
-        // The process has not been waited for, so the ID is still its own.
+        // The child has not been reaped yet, so its ID cannot have been reused by another process.
         let _ = group.map(|group| killpg(group, Signal::SIGKILL));
         io::Error::new(ErrorKind::TimedOut, why)
     })??;
@@ -212,6 +233,7 @@ mod tests {
     #[ignore = "needs root"]
     async fn missing_tables_are_detected_in_each_family() {
         let nl = new_host().await;
+
         for family in ["ip", "ip6", "inet"] {
             assert!(
                 nl.ns()
@@ -220,6 +242,7 @@ mod tests {
                     .unwrap()
                     .unwrap()
             );
+
             run_script(nl.ns(), format!("add table {family} t"))
                 .await
                 .unwrap();

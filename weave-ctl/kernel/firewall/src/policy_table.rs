@@ -1,5 +1,5 @@
-//! The nftables table `inet weave-policy`, which judges the connections that this host routes or
-//! translates (control.md 6.7).
+//! The nftables table `inet weave-policy`, which applies network policy to the connections that
+//! this host routes or translates (control.md 6.7).
 
 use weave_netlink::nfnetlink::{self, kernel, nfta};
 use weave_netlink::{NetError, Netns};
@@ -9,18 +9,17 @@ use crate::nft;
 
 const FAMILY: &str = "inet";
 const TABLE: &str = "weave-policy";
-/// The table.
+/// The table `inet weave-policy`.
 pub const TABLES: NftTables = NftTables::new(&[(FAMILY, TABLE)]);
 
 /// Returns the script that replaces the table by one with these chains.
 #[must_use]
 pub fn script(chains: &str) -> String {
-    let deletion = nft::delete_table(FAMILY, TABLE);
-    format!("{deletion}table {FAMILY} {TABLE} {{\n{chains}}}\n")
+    nft::replace_table(FAMILY, TABLE, chains)
 }
 
-/// Removes the rules of one chain, if that exists. This needs no `nft`, for which Docker must not
-/// wait.
+/// Removes the rules of one chain, if the chain exists. This uses netlink directly, so that Docker
+/// doesn't have to wait for a run of `nft`.
 ///
 /// # Errors
 /// If the kernel refuses.

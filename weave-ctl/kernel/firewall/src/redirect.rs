@@ -2,12 +2,12 @@
 //! nftables table with an owner (Linux 5.12): the kernel removes the table when the last copy of
 //! the owning socket is closed, even by a crash.
 //!
-//! The netlink messages are built here because tables owned by the program `nft` would end with
-//! that program.
+//! This module builds the netlink messages itself, because a table owned by the program `nft` would
+//! disappear when that program exits.
 //!
-//! Its purpose is to divert a container's DNS queries. `Redirect` holds the owning socket. Two more
-//! tables have no owner, and so outlast the redirect: they keep resolvers from accepting a wrong
-//! NXDOMAIN from the original server while the redirect is down.
+//! The redirect diverts a container's DNS queries, and [`Redirect`] contains the owning socket. Two
+//! more tables have no owner, and so outlast the redirect: they keep resolvers from accepting a
+//! wrong NXDOMAIN from the original server while the redirect is down.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -27,11 +27,11 @@ use crate::service::{Protocol, conntrack};
 const TABLE: &str = "weave-names";
 /// Name of the table that [`Redirect::leave_guard`] makes. It has no owner.
 const GUARD: &str = "weave-names-guard";
-/// Name of the table that turns the original server's NXDOMAIN into SERVFAIL. It has no owner
-/// either: it matters when a crash has ended the redirect, and that server gets queries for names
-/// that it can't know.
+/// Name of the table that turns the original server's NXDOMAIN into SERVFAIL. The table has no
+/// owner, because it is needed after a crash has ended the redirect, when the original server gets
+/// queries for names that only weave knows.
 const SERVFAIL: &str = "weave-names-servfail";
-/// Priority before all NAT.
+/// Priority of the filter chains, which run before all NAT.
 const RAW: i32 = -300;
 /// Maximum number of the guard's rules, so that they fit into one request.
 const MAX_GUARDED: usize = 200;
@@ -45,7 +45,8 @@ const PRIORITY: i32 = -110;
 #[derive(Clone, Copy)]
 enum NxdomainAction {
     Rewrite,
-    /// For containers in a user namespace, where newer kernels let no rule change a packet.
+    /// Drops the response. Used for containers in a user namespace, where newer kernels don't allow
+    /// rules to modify packets.
     Drop,
 }
 
@@ -87,8 +88,8 @@ impl Redirect {
         Ok(Self(socket))
     }
 
-    /// Ends the redirect of packets to `from`, even if other processes have copies of it. Blocks
-    /// for some milliseconds.
+    /// Ends the redirect of packets to `from`, even if other processes have copies of its
+    /// descriptor. Blocks for some milliseconds.
     ///
     /// # Errors
     /// If the network namespace cannot be entered.
@@ -129,15 +130,17 @@ impl Redirect {
         let _ = raw_netlink::exchange(&self.0, &transaction(&[delete]), |_| {});
     }
 
-    /// Drops the DNS queries to `server` over UDP for these names, which are in wire format, until
-    /// the next [`Redirect::remove_guard`] in this namespace. Resolvers then try again, and do not
-    /// take a wrong answer.
+    /// Drops UDP queries to `server` for these names, which are in DNS wire format, until the next
+    /// [`Redirect::remove_guard`] in this namespace. Resolvers then retry, instead of accepting a
+    /// wrong answer from `server`.
     ///
     /// # Errors
     /// If the kernel refuses.
     pub fn leave_guard(&self, server: SocketAddrV4, names: &[Vec<u8>]) -> io::Result<()> {
-        /// Offset of the name behind the headers of UDP and DNS, and size of a register, in bytes.
-        const NAME: (u32, usize) = (20, 16);
+        /// Offset of the queried name from the start of the UDP header, in bytes.
+        const NAME_OFFSET: u32 = 20;
+        /// Size of an nftables register in bytes. Longer names are compared in several parts.
+        const REGISTER_SIZE: usize = 16;
 
         let create = libc::NLM_F_CREATE as u16;
         let mut all = vec![
@@ -147,7 +150,10 @@ impl Redirect {
 
         for (position, name) in names.iter().take(MAX_GUARDED).enumerate().rev() {
             let mut expressions = Vec::from(is_for(server));
-            for (offset, part) in (NAME.0..).step_by(NAME.1).zip(name.chunks(NAME.1)) {
+            for (offset, part) in (NAME_OFFSET..)
+                .step_by(REGISTER_SIZE)
+                .zip(name.chunks(REGISTER_SIZE))
+            {
                 expressions.extend([
                     load(kernel::TRANSPORT_HEADER, offset, part.len() as u32),
                     compare(kernel::EQUAL, part),
@@ -260,8 +266,9 @@ fn servfail_table(server: Ipv4Addr, except: Ipv4Addr, nxdomain: NxdomainAction) 
         ),
     ];
 
-    // Docker sends each response over TCP with one write, behind two bytes of length. Linux 5.12
-    // has no offsets from the start of the data, so each length of the TCP header gets a rule.
+    // Docker sends each TCP response with one write, after a two-byte length. Linux 5.12 can't
+    // match at an offset from the start of the TCP payload, so add a rule for each possible header
+    // length.
     for words in 5..=15_u8 {
         let start = u32::from(words) * 4 + 2;
         let mut expressions = vec![
@@ -312,7 +319,7 @@ fn response_rule(server: Ipv4Addr, except: Ipv4Addr, protocol: i32, rest: &[Vec<
 fn replace_nxdomain(start: u32, nxdomain: NxdomainAction) -> Vec<Vec<u8>> {
     use kernel::{EQUAL, TRANSPORT_HEADER};
     const NXDOMAIN: u8 = 3;
-    /// With the flag "recursion available".
+    /// Response code SERVFAIL (2), combined with the flag "recursion available" in the same byte.
     const SERVER_FAILURE: u8 = 0x82;
 
     // The response code is in the fourth byte of the DNS header (RFC 1035, 4.1.1).
@@ -382,7 +389,7 @@ fn chain(table: &str, kind: &str, priority: i32) -> [Vec<u8>; 4] {
     ]
 }
 
-/// Returns the attributes of a rule in that chain.
+/// Returns the attributes of a rule in a table's chain for outgoing packets.
 fn rule(table: &str, expressions: &[Vec<u8>]) -> [Vec<u8>; 3] {
     [
         text(nfta::TABLE, table),
@@ -421,6 +428,7 @@ mod tests {
             .unwrap();
         socket.connect(to).unwrap();
         socket.send(b"who?").unwrap();
+
         let mut answer = [0; 16];
         let length = socket.recv(&mut answer).unwrap();
         String::from_utf8_lossy(&answer[..length]).into_owned()
@@ -429,6 +437,7 @@ mod tests {
     fn spawn_server(at: SocketAddrV4, name: &'static str) -> SocketAddrV4 {
         let socket = UdpSocket::bind(at).unwrap();
         let address = SocketAddrV4::new(*at.ip(), socket.local_addr().unwrap().port());
+
         std::thread::spawn(move || {
             let mut request = [0; 16];
             while let Ok((_, from)) = socket.recv_from(&mut request) {
@@ -446,35 +455,42 @@ mod tests {
         client
             .set_read_timeout(Some(Duration::from_secs(10)))
             .unwrap();
+
         let mut frame = [0, 12, 0, 7, 0x81, 0x80 | code, 0, 1, 0, 0, 0, 0, 0, 0];
         listener.accept().unwrap().0.write_all(&frame).unwrap();
         client.read_exact(&mut frame).unwrap();
         frame[5] & 0x0f
     }
 
-    /// The low bits of the fourth byte are the response code: 3 in a `c`.
+    /// The test servers reply with their names. A name's fourth byte is where DNS has the response
+    /// code, and the low bits of a `c` are 3, which is NXDOMAIN.
     #[tokio::test]
     #[ignore = "needs root"]
     async fn nxdomain_becomes_servfail_after_a_crash_but_not_after_the_end() {
         let ns = new_netns();
         ip(&ns, "link set lo up").await;
+
         ns.run(|| {
             let theirs = spawn_server("127.0.0.11:53".parse().unwrap(), "...c");
             let ours = spawn_server("127.0.0.12:0".parse().unwrap(), "ourc");
             let begin = || Redirect::begin(theirs, ours, *ours.ip()).unwrap();
+
             drop(begin());
             assert_eq!(
                 query("127.0.0.1", theirs),
                 String::from_utf8_lossy(b"...\x82")
             );
+
             for timestamps in ["1", "0"] {
                 std::fs::write("/proc/sys/net/ipv4/tcp_timestamps", timestamps).unwrap();
                 assert_eq!(code_over_tcp(theirs, 3), 2);
                 assert_eq!(code_over_tcp(theirs, 0), 0);
             }
+
             let redirect = begin();
             assert_eq!(query("127.0.0.1", theirs), "ourc");
             assert_eq!(query("127.0.0.12", theirs), "...c");
+
             redirect.end(theirs).unwrap();
             assert_eq!(code_over_tcp(theirs, 3), 3);
             assert_eq!(query("127.0.0.1", theirs), "...c");
@@ -488,18 +504,22 @@ mod tests {
     async fn redirect_ends_with_its_owner() {
         let ns = new_netns();
         ip(&ns, "link set lo up").await;
+
         ns.run(|| {
             let theirs = spawn_server("127.0.0.11:53".parse().unwrap(), "theirs");
             let ours = spawn_server("127.0.0.12:0".parse().unwrap(), "ours");
             assert_eq!(query("127.0.0.1", theirs), "theirs");
+
             let redirect = match Redirect::begin(theirs, ours, *ours.ip()) {
                 Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => return,
                 result => result.unwrap(),
             };
             assert_eq!(query("127.0.0.1", theirs), "ours");
             assert_eq!(query("127.0.0.12", theirs), "theirs", "the exception");
+
             assert!(Redirect::begin(theirs, ours, *ours.ip()).is_err(), "twice");
             assert_eq!(query("127.0.0.1", theirs), "ours");
+
             drop(redirect);
             assert_eq!(query("127.0.0.1", theirs), "theirs");
         })
@@ -507,7 +527,7 @@ mod tests {
         .unwrap();
     }
 
-    /// As under Docker's `userns-remap`.
+    /// Docker's option `userns-remap` puts containers into such a namespace.
     #[tokio::test]
     #[ignore = "needs root"]
     async fn redirect_works_in_a_user_namespace() {
@@ -521,6 +541,7 @@ mod tests {
         let ns = Netns::of_pid(owner.id()).unwrap();
         owner.wait().unwrap();
         ip(&ns, "link set lo up").await;
+
         ns.run(|| {
             let theirs = spawn_server("127.0.0.11:53".parse().unwrap(), "theirs");
             let ours = spawn_server("127.0.0.12:0".parse().unwrap(), "ours");

@@ -1,6 +1,6 @@
 //! Senders whose packets to this host's mesh ports were dropped by the rules of
 //! [`crate::mesh_ports`]. The kernel collects them in two sets, so that `status` and `doctor` can
-//! name a peer that was taken for a container.
+//! name a peer that was mistaken for a container.
 
 use std::io;
 use std::net::IpAddr;
@@ -13,18 +13,36 @@ use weave_netlink::{Netns, nfnetlink};
 
 use crate::mesh_ports::TABLE;
 
-/// Name of each set, its family in rules, and the type of its addresses.
-const SETS: [(&str, &str, &str); 2] = [
-    ("refused4", "ip", "ipv4_addr"),
-    ("refused6", "ip6", "ipv6_addr"),
+/// nftables set that collects the refused senders of one IP family.
+struct SenderSet {
+    name: &'static str,
+    /// `ip` or `ip6`.
+    family: &'static str,
+    /// nftables type of the addresses.
+    address_type: &'static str,
+}
+
+const SETS: [SenderSet; 2] = [
+    SenderSet {
+        name: "refused4",
+        family: "ip",
+        address_type: "ipv4_addr",
+    },
+    SenderSet {
+        name: "refused6",
+        family: "ip6",
+        address_type: "ipv6_addr",
+    },
 ];
 
-/// Returns the declarations of the sets. A sender stays for longer than a peer pauses between two
-/// attempts.
+/// Returns the declarations of the sets. The timeout is longer than a peer's pause between two
+/// connection attempts, so a peer that keeps trying stays listed.
 pub(super) fn sets() -> String {
-    SETS.map(|(name, _, kind)| {
+    SETS.map(|SenderSet { name, address_type, .. }| {
         format!(
-            "set {name} {{ type ifname . {kind}; size 16; flags dynamic, timeout; timeout 10m; }}\n"
+            r#"
+            set {name} {{ type ifname . {address_type}; size 16; flags dynamic, timeout; timeout 10m; }}
+            "#
         )
     })
     .concat()
@@ -33,14 +51,18 @@ pub(super) fn sets() -> String {
 /// Returns the rules that record a packet's sender, unless that is a container on the weave
 /// `bridge`.
 pub(super) fn rules(bridge: &str) -> String {
-    SETS.map(|(name, ip, _)| {
-        format!("iifname != \"{bridge}\" update @{name} {{ iifname . {ip} saddr }}\n")
+    SETS.map(|SenderSet { name, family, .. }| {
+        format!(
+            r#"
+            iifname != "{bridge}" update @{name} {{ iifname . {family} saddr }}
+            "#
+        )
     })
     .concat()
 }
 
-/// Removes the sets from a listing of the table, in which their elements are no change of the
-/// rules.
+/// Removes the sets from a listing of the table, so that a newly recorded sender doesn't look like
+/// a change to the rules.
 pub(super) fn without_sets(listing: &str) -> String {
     let blocks = listing.split_inclusive("\n\t}\n");
     // The first block begins with the table's own flags, which must stay.
@@ -52,10 +74,7 @@ pub(super) fn without_sets(listing: &str) -> String {
 /// Returns the address and the incoming interface of each recent sender; none if the sets cannot be
 /// read.
 pub async fn senders(ns: &Netns) -> Vec<(IpAddr, String)> {
-    let found = ns.run(|| {
-        SETS.map(|(name, ..)| read(name).unwrap_or_default())
-            .concat()
-    });
+    let found = ns.run(|| SETS.map(|set| read(set.name).unwrap_or_default()).concat());
     found.await.unwrap_or_default()
 }
 
@@ -109,6 +128,7 @@ mod tests {
                 "table inet weave {{\n{flags}\tset refused4 {{\n\t\tsize 16\n{senders}\t}}\n}}\n"
             ))
         };
+
         assert_eq!(
             compared("", ""),
             compared("", "\t\telements = { \"eth1\" . 192.0.2.1 }\n")

@@ -15,12 +15,12 @@ const NFTABLES: u32 = 7;
 /// Maximum size of a datagram with notifications (`NLMSG_GOODSIZE`), in bytes.
 const MAX_DATAGRAM: usize = 8192;
 
-/// Subscription that reports only the first change that concerns weave, so that thousands of
-/// changes cause one check.
+/// Subscription to changes of the firewall. It reports only the first change that concerns weave,
+/// so that a burst of thousands of changes causes only one check of the rules.
 pub struct FirewallSubscription(AsyncFd<Socket>);
 
 impl FirewallSubscription {
-    /// Subscribes to changes. Each change after the return is noticed.
+    /// Subscribes to changes. No change made after this function returns is missed.
     ///
     /// # Errors
     /// If the namespace cannot be entered, or the netlink socket cannot be opened.
@@ -36,7 +36,7 @@ impl FirewallSubscription {
         Ok(Self(socket))
     }
 
-    /// Waits for the first such change. Cancel safe.
+    /// Waits for the first change that concerns weave. Cancel safe.
     ///
     /// # Errors
     /// If notifications were lost, or the runtime can no longer poll the socket.
@@ -57,22 +57,27 @@ fn cannot_watch(error: std::io::Error) -> NetError {
     NetError::kernel("watch the packet filter", error)
 }
 
-/// Returns false for a change that can neither damage weave's rules nor call for new ones. Docker
-/// makes several for each container.
+/// Returns whether a change may have damaged weave's rules, or may require new ones. This filters
+/// out the several changes that Docker makes for each container.
 fn concerns_weave(change: &KernelMessage<'_>) -> bool {
-    // The attributes follow `struct nfgenmsg`.
-    let attributes = change.body.get(4..).unwrap_or_default();
-    let name = |kind| raw_netlink::find(attributes, kind)?.strip_suffix(&[0]);
-
     match change.kind {
         kernel::NEW_GENERATION => false,
-        kernel::NEW_RULE | kernel::DELETE_RULE if name(nfta::RULE_CHAIN) == Some(b"DOCKER") => {
+        kernel::NEW_RULE | kernel::DELETE_RULE
+            if name_attribute(change, nfta::RULE_CHAIN) == Some(b"DOCKER") =>
+        {
             false
         }
-        _ => name(nfta::TABLE).is_none_or(|table| {
+        _ => name_attribute(change, nfta::TABLE).is_none_or(|table| {
             table.starts_with(b"weave") || table == b"filter" || table == b"firewalld"
         }),
     }
+}
+
+/// Returns a string attribute of a notification, without its terminating zero.
+fn name_attribute<'a>(change: &'a KernelMessage<'_>, kind: u16) -> Option<&'a [u8]> {
+    // The attributes follow `struct nfgenmsg`.
+    let attributes = change.body.get(4..).unwrap_or_default();
+    raw_netlink::find(attributes, kind)?.strip_suffix(&[0])
 }
 
 #[cfg(test)]
@@ -93,6 +98,7 @@ mod tests {
         ] {
             let attributes = [text(nfta::TABLE, table), text(nfta::RULE_CHAIN, chain)];
             let datagram = message(kernel::DELETE_RULE, 0, kernel::IPV4, 0, &attributes);
+
             let is_checked = raw_netlink::messages(&datagram).any(|change| concerns_weave(&change));
             assert_eq!(is_checked, expected, "{table} {chain}");
         }

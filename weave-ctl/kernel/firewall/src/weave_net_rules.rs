@@ -12,7 +12,8 @@ use crate::expose::network_of;
 use crate::iptables;
 use crate::nft::run_program;
 
-/// Programs that list and change rules, for each back end. Listing all tables creates none.
+/// Programs that list and change rules, for each back end. Unlike `iptables -S`, listing with these
+/// doesn't create a missing table.
 pub(super) const PROGRAMS: [(&str, &str); 2] = [
     ("iptables-nft-save", "iptables-nft-restore"),
     ("iptables-legacy-save", "iptables-legacy-restore"),
@@ -31,9 +32,10 @@ const FIXED_RULES: [&str; 5] = [
     "OUTPUT ! -p esp -m policy --dir out --pol none -m mark --mark 0x20000/0x20000 -j DROP",
 ];
 
-/// Options of Weave Net that appear in its rules. They tell those from an administrator's.
+/// Options of Weave Net that appear in its rules, used to tell its rules from an administrator's.
 #[derive(Clone, Copy, Debug)]
 pub struct WeaveNetInstallation<'a> {
+    /// Name of Docker's default bridge.
     pub docker_bridge: &'a str,
     /// TCP port for peers.
     pub port: u16,
@@ -84,8 +86,9 @@ fn has_expose_chain(saved: &str) -> bool {
     saved.contains(":WEAVE-EXPOSE ")
 }
 
-/// Finds rules in the chain that weave replaces, or in a back end that Weave Net has left closed,
-/// and that weave would open.
+/// Returns whether the output of `iptables-save` has a restriction that weave would undo: either a
+/// rule in `WEAVE-EXPOSE`, which weave replaces, or blocked forwarding in a back end that Weave Net
+/// didn't use, which weave would open.
 fn has_restriction(saved: &str) -> bool {
     let mut lines = saved.lines();
     if has_expose_chain(saved) {
@@ -98,7 +101,7 @@ fn has_restriction(saved: &str) -> bool {
 
 fn refuses_forwarding(rule: &str) -> bool {
     let refuses = rule.ends_with(" -j DROP") || rule.contains(" -j REJECT");
-    // Docker before 28 keeps the containers of some bridges apart there.
+    // Ignore the rules with which Docker before 28 isolates the containers of some of its bridges.
     let is_of_docker = rule.contains(" -o docker") || rule.contains(" -o br-");
 
     rule.starts_with("-A FORWARD ") && refuses && !is_of_docker
@@ -135,7 +138,7 @@ impl WeaveNetInstallation<'_> {
             (self.is_kubernetes && name.starts_with("weave-")) || *name == "weaver-no-masq-local"
         });
 
-        // Sets contain other sets, so all are emptied first.
+        // A set can't be destroyed while another set contains it, so empty all sets first.
         for action in ["flush", "destroy"] {
             for set in sets.clone() {
                 run_program(ns, "ipset", &[action, set], String::new()).await?;
@@ -202,7 +205,7 @@ impl WeaveNetInstallation<'_> {
 /// If the kernel refuses to remove the states or policies.
 pub async fn remove_ipsec(ns: &Netns) -> Result<(), NetError> {
     let mut programs = vec!["iptables-nft"];
-    // The legacy program would create its tables.
+    // Run the legacy program only if its tables exist, because it would otherwise create them.
     if iptables::has_legacy(ns).await {
         programs.extend(["iptables-legacy", "iptables"]);
     }
@@ -234,6 +237,7 @@ mod tests {
         assert!(has_restriction(&format!(
             "{own}-A WEAVE-EXPOSE -i eth0 -j DROP\n"
         )));
+
         assert!(has_restriction(":FORWARD DROP [0:0]\n"));
         assert!(has_restriction("-A FORWARD -i eth0 -j REJECT\n"));
         assert!(!has_restriction(

@@ -1,7 +1,7 @@
 //! The iptables rules and ipsets of `weave-npc`, Weave Net's policy controller (control.md 5.6).
 //!
-//! A Kubernetes node must never be without its network policies. So whichever of weave and Weave
-//! Net leaves the node keeps its rules in the kernel until the other enforces the policies.
+//! A Kubernetes node must never be without its network policies. So during a migration in either
+//! direction, the old program's rules stay in the kernel until the new one enforces the policies.
 //! [`admit_overlay`] makes the controller's rules work with weave's devices in the meantime, and
 //! [`NpcRules`] tells when a new controller has caught up.
 
@@ -44,7 +44,7 @@ impl NpcRules {
         Self::parse(rules, &sets.unwrap_or_default())
     }
 
-    /// `saved_sets` is the output of `ipset save`.
+    /// Parses the output of `ipset save`, and stores it with the output of `iptables-save`.
     fn parse(rules: String, saved_sets: &str) -> Self {
         let mut sets = BTreeMap::<String, BTreeSet<IpAddr>>::new();
         for line in saved_sets.lines() {
@@ -68,10 +68,10 @@ impl NpcRules {
 
     /// Returns whether the rules isolate a pod in one direction.
     ///
-    /// The controller learns of pods and of policies in any order. If it meets a pod first, it puts
-    /// the pod into a set that is open to all, until it meets the policy. So a pod that is missing
-    /// from that set counts as isolated only if it is in another set, which shows that the
-    /// controller has met it.
+    /// The controller learns of pods and policies in any order. If it sees a pod first, it puts the
+    /// pod into a set that is open to all, until it sees the policy. A pod is also missing from
+    /// that set if the controller hasn't seen it yet, so it counts as isolated only if it is in
+    /// some other set.
     #[must_use]
     pub fn isolate(&self, namespace: &str, pod: IpAddr, direction: Direction) -> bool {
         let Some(open_set) = self.set_of_open_pods(namespace, direction) else {
@@ -132,7 +132,8 @@ pub async fn admit_overlay(ns: &Netns) -> Result<(), NetError> {
     Ok(())
 }
 
-/// Returns the commands that insert the missing copies into the output of `iptables-save`.
+/// Returns the `iptables-restore` commands that copy the controller's rules for Weave Net's overlay
+/// port to weave's overlay devices, except for the copies that `saved` already contains.
 fn overlay_rules(saved: &str) -> String {
     let any_vxlan = format!("{VXLAN_PREFIX}+");
     let rules = saved.lines().filter_map(|line| line.strip_prefix("-A "));

@@ -63,7 +63,7 @@ async fn blocking_chains_are_found_and_the_remedy_works() {
 
         for blocking in found {
             assert_eq!(blocking.chain, "inet f c");
-            // Removes the quotes, as a shell does.
+            // Strip the quotes from the suggested command, as a shell would.
             let args = blocking
                 .remedy
                 .strip_prefix("nft '")

@@ -1,5 +1,5 @@
-//! Lists and deletes entries of the kernel's connection tracking. A UDP client that keeps sending
-//! would otherwise stay with its first target for ever. Numbers are from
+//! Lists and deletes entries of the kernel's connection tracking. Unless its entry is deleted, a
+//! UDP client that keeps sending stays with its first target for ever. The constants are from
 //! `linux/netfilter/nfnetlink_conntrack.h`.
 
 use std::io;
@@ -104,8 +104,8 @@ pub(crate) fn sweep(mut is_stale: impl FnMut(TrackedFlow) -> bool) -> io::Result
     let mut deleted = Ok(0);
     raw_netlink::exchange(&lister, &request, |entry| {
         if deleted.is_ok() && flow(entry.body).is_some_and(&mut is_stale) {
-            // The dumped entry serves as the key of the deletion. The kernel's errors, such as for
-            // an expired flow, are never read.
+            // Send the dumped entry back to identify the flow to delete. Errors from the kernel,
+            // such as for a flow that has expired meanwhile, are ignored.
             deleted = deleter.send(
                 &raw_netlink::request(IPCTNL_MSG_CT_DELETE, 0, 0, entry.body),
                 0,
@@ -118,19 +118,26 @@ pub(crate) fn sweep(mut is_stale: impl FnMut(TrackedFlow) -> bool) -> io::Result
 
 fn flow(entry: &[u8]) -> Option<TrackedFlow> {
     let attributes = entry.get(ALL_FAMILIES.len()..)?;
-    let (protocol, client, frontend) = tuple(find(attributes, CTA_TUPLE_ORIG)?)?;
-    let (_, destination, seen_as) = tuple(find(attributes, CTA_TUPLE_REPLY)?)?;
+    let original = tuple(find(attributes, CTA_TUPLE_ORIG)?)?;
+    let reply = tuple(find(attributes, CTA_TUPLE_REPLY)?)?;
 
     Some(TrackedFlow {
-        frontend: (frontend, protocol),
-        destination,
-        client,
-        seen_as,
+        frontend: (original.destination, original.protocol),
+        destination: reply.source,
+        client: original.source,
+        seen_as: reply.destination,
     })
 }
 
-/// Returns protocol, source and destination of one direction.
-fn tuple(attributes: &[u8]) -> Option<(Protocol, SocketAddr, SocketAddr)> {
+/// One direction of a tracked flow.
+struct FlowTuple {
+    protocol: Protocol,
+    source: SocketAddr,
+    destination: SocketAddr,
+}
+
+/// Parses one direction of a flow; `None` unless it is TCP or UDP.
+fn tuple(attributes: &[u8]) -> Option<FlowTuple> {
     let ips = find(attributes, CTA_TUPLE_IP)?;
     let ports = find(attributes, CTA_TUPLE_PROTO)?;
     let number = find(ports, CTA_PROTO_NUM)?;
@@ -149,5 +156,9 @@ fn tuple(attributes: &[u8]) -> Option<(Protocol, SocketAddr, SocketAddr)> {
         ))
     });
 
-    Some((protocol, source?, destination?))
+    Some(FlowTuple {
+        protocol,
+        source: source?,
+        destination: destination?,
+    })
 }

@@ -1,4 +1,8 @@
 //! Definition of a service, in the notation of `weave service`.
+//!
+//! A [`Service`] consists of a [`ListenSpec`], which says where clients connect, and the
+//! [`ServiceTarget`]s that their connections go to. Both are parsed from and printed in the form
+//! that the command line uses.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -56,7 +60,9 @@ impl ServiceDirection {
 /// Transport protocol, with its number in the IP header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Protocol {
+    /// TCP.
     Tcp = 6,
+    /// UDP.
     Udp = 17,
 }
 
@@ -78,9 +84,9 @@ impl fmt::Display for Protocol {
 pub enum ListenScope {
     /// Addresses of the weave bridge; written as a port alone.
     Bridge,
-    /// All other addresses; written as `*`.
+    /// All addresses except those of the weave bridge; written as `*`.
     Everywhere,
-    /// Addresses that the interface with this name has at any time.
+    /// Whatever addresses the interface with this name currently has.
     Interface(String),
     /// One address. The unspecified address is [`ListenScope::Everywhere`] for one address family.
     Address(IpAddr),
@@ -93,7 +99,7 @@ pub struct ListenSpec {
     pub place: ListenScope,
     /// Port to which clients connect.
     pub port: u16,
-    /// `None` for both protocols.
+    /// Protocol of the port; `None` for both TCP and UDP.
     pub protocol: Option<Protocol>,
 }
 
@@ -121,12 +127,12 @@ impl ListenSpec {
 /// Error in the text of a service's port or target.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidService {
-    /// The text is no [`ListenSpec`].
+    /// The text is not a valid [`ListenSpec`].
     #[error(
         "invalid port {0:?}: expected a form like 2211, eth0:2211, 192.0.2.1:53/udp or [2001:db8::1]:80/tcp"
     )]
     Listen(String),
-    /// The text is no [`ServiceTarget`].
+    /// The text is not a valid [`ServiceTarget`].
     #[error(
         "invalid target {0:?}: expected a form like web:80, 192.0.2.1:80 or [2001:db8::1]:80 (/tcp and /udp belong to the first port)"
     )]
@@ -250,6 +256,7 @@ mod tests {
         for text in ["80", "*:80", "eth0.7:53/udp", "192.0.2.1:80/tcp", "[::]:80"] {
             assert_eq!(text.parse::<ListenSpec>().unwrap().to_string(), text);
         }
+
         for text in [
             "web:80",
             "netns:blue:80",
@@ -277,6 +284,7 @@ mod tests {
                 "{text}"
             );
         }
+
         assert!("0.0.0.0:80".parse::<ServiceTarget>().is_err());
     }
 }

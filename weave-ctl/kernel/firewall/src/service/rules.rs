@@ -1,6 +1,8 @@
 //! NAT rules of all services, in the nftables table `inet weave-services`, which is replaced in one
-//! transaction. The rules see only the first packet of a connection; connection tracking translates
-//! the others. The packets of clients get a priority mark, by which [`crate::gateway`] admits them.
+//! transaction. [`script`] generates the table from a [`PortForward`] for each address and port.
+//!
+//! The rules see only the first packet of a connection; connection tracking translates the rest.
+//! Clients' packets get a special priority, which tells [`crate::gateway`] to accept them.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -23,12 +25,12 @@ pub type Frontend = (SocketAddr, Protocol);
 pub struct NatDestination {
     /// Address and port of the server.
     pub address: SocketAddr,
-    /// Whether replies to other machines return through this host, so that their address need not
-    /// be replaced.
+    /// Whether the server sees the client's own address. That is possible if its replies to other
+    /// machines return through this host.
     pub keeps_client: bool,
 }
 
-/// Treatment of new connections to one frontend.
+/// How new connections to one frontend are forwarded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortForward {
     /// Address, port and protocol to which clients connect.
@@ -37,7 +39,7 @@ pub struct PortForward {
     pub interfaces: BTreeSet<String>,
     /// Whether clients at other interfaces are served too, by the relay.
     pub is_public: bool,
-    /// Exceptions from `is_public`.
+    /// Interfaces whose clients are not served even if `is_public` is set.
     pub shut_interfaces: BTreeSet<String>,
     /// Destinations, used in turn. If there is none, all clients go to the relay.
     pub destinations: Vec<NatDestination>,
@@ -47,119 +49,165 @@ pub struct PortForward {
     pub refuses: bool,
 }
 
-/// Rules of the base chains, and the chains that they jump to.
-#[derive(Default)]
-struct ServiceChains {
-    prerouting: String,
-    output: String,
-    input: String,
-    postrouting: String,
-    balancers: String,
-    marks: String,
-    sent: String,
-}
+impl PortForward {
+    /// Returns the frontend's address family in nftables: `ip` or `ip6`.
+    fn family(&self) -> &'static str {
+        let (address, _) = self.frontend;
+        nft::family(address.is_ipv6())
+    }
 
-impl ServiceChains {
-    fn add(&mut self, number: usize, forward: &PortForward) {
-        let PortForward {
-            frontend: (address, protocol),
-            relay,
-            ..
-        } = forward;
-        let ip = nft::family(address.is_ipv6());
-        let to_frontend = match_destination(address, *protocol, ip);
-        let to_relay = format!("dnat {ip} to {relay}");
-        let translated = format!(
+    /// Returns the expression that matches packets to the frontend before their translation.
+    fn match_frontend(&self) -> String {
+        let (address, protocol) = self.frontend;
+        match_destination(&address, protocol, self.family())
+    }
+
+    /// Returns the expression that matches the frontend's connections after their translation.
+    fn match_translated(&self) -> String {
+        let (address, protocol) = self.frontend;
+        let ip = self.family();
+
+        format!(
             "meta l4proto {protocol} ct status dnat ct original {ip} daddr {} ct original proto-dst {}",
             address.ip(),
             address.port()
-        );
+        )
+    }
 
-        let _ = writeln!(
-            self.marks,
-            "{translated} meta priority set {} return",
-            MarkText(SERVICE)
-        );
+    /// Returns the chain that distributes connections over the destinations in turn, or sends them
+    /// to the relay if there are no destinations.
+    fn balancer_chain(&self, number: usize) -> String {
+        let (_, protocol) = self.frontend;
+        let ip = self.family();
+        let relay = self.relay;
 
-        let _ = writeln!(self.balancers, "chain frontend{number} {{");
-        for (done, destination) in forward.destinations.iter().enumerate() {
-            // Each rule takes its share of the connections that the rules before it have left.
-            let left = forward.destinations.len() - done;
+        let mut to_destinations = String::new();
+        for (done, destination) in self.destinations.iter().enumerate() {
+            // With n destinations left, a rule takes every nth connection that reaches it, which
+            // gives all destinations an equal share.
+            let left = self.destinations.len() - done;
             let _ = writeln!(
-                self.balancers,
+                to_destinations,
                 "meta l4proto {protocol} numgen inc mod {left} 0 dnat {ip} to {}",
                 destination.address
             );
+        }
+
+        format!(
+            r#"
+            chain frontend{number} {{
+                {to_destinations}
+                meta l4proto {protocol} dnat {ip} to {relay}
+            }}
+            "#
+        )
+    }
+
+    /// Returns the rule that marks a packet as coming from a client of this service.
+    fn mark_rule(&self) -> String {
+        let translated = self.match_translated();
+        let service = MarkText(SERVICE);
+        format!("{translated} meta priority set {service} return")
+    }
+
+    /// Returns the rules that send clients from outside this host to the balancer chain or to the
+    /// relay, depending on their incoming interface.
+    fn prerouting_rules(&self, number: usize) -> String {
+        let to_frontend = self.match_frontend();
+        let ip = self.family();
+        let relay = self.relay;
+        let mut rules = String::new();
+
+        let names: Vec<String> = self
+            .interfaces
+            .iter()
+            .filter(|name| nft::is_safe_name(name))
+            .map(|name| format!(r#""{name}""#))
+            .collect();
+        if !names.is_empty() {
+            let names = names.join(", ");
+            let _ = writeln!(
+                rules,
+                "{to_frontend} iifname {{ {names} }} goto frontend{number}"
+            );
+        }
+
+        if self.is_public {
+            let not_shut: String = self
+                .shut_interfaces
+                .iter()
+                .filter(|name| nft::is_safe_name(name))
+                .map(|name| format!(r#"iifname != "{name}" "#))
+                .collect();
+            let _ = writeln!(rules, "{to_frontend} {not_shut}dnat {ip} to {relay}");
+        }
+
+        rules
+    }
+
+    /// Returns the rule that sends clients on this host to the balancer chain.
+    fn output_rule(&self, number: usize) -> String {
+        format!("{} goto frontend{number}", self.match_frontend())
+    }
+
+    /// Returns the rules that masquerade forwarded connections, except where the destination can
+    /// see the client's own address.
+    fn postrouting_rules(&self) -> String {
+        let translated = self.match_translated();
+        let ip = self.family();
+
+        let mut rules = String::new();
+        for destination in &self.destinations {
             if destination.keeps_client {
                 // A translation to the same address keeps later chains from masquerading the
                 // connection.
                 let _ = writeln!(
-                    self.postrouting,
+                    rules,
                     "{translated} {ip} daddr {} ct reply proto-src {} fib saddr type != local snat {ip} to {ip} saddr",
                     destination.address.ip(),
                     destination.address.port()
                 );
             }
         }
-
-        let _ = writeln!(self.balancers, "meta l4proto {protocol} {to_relay}\n}}");
         let _ = writeln!(
-            self.postrouting,
+            rules,
             "{translated} {ip} daddr != {} masquerade",
-            relay.ip()
+            self.relay.ip()
         );
 
-        let names: Vec<String> = forward
-            .interfaces
-            .iter()
-            .filter(|name| nft::is_safe_name(name))
-            .map(|name| format!("\"{name}\""))
-            .collect();
-        if !names.is_empty() {
-            let _ = writeln!(
-                self.prerouting,
-                "{to_frontend} iifname {{ {} }} goto frontend{number}",
-                names.join(", ")
-            );
-        }
+        rules
+    }
 
-        if forward.is_public {
-            let others: String = forward
-                .shut_interfaces
-                .iter()
-                .filter(|name| nft::is_safe_name(name))
-                .map(|name| format!("iifname != \"{name}\" "))
-                .collect();
-            let _ = writeln!(self.prerouting, "{to_frontend} {others}{to_relay}");
-        }
-
-        // While no daemon runs, any user can bind the relay's port. Only root's socket may answer
-        // the clients.
-        let _ = writeln!(
-            self.sent,
-            "{ip} saddr {} {protocol} sport {} ct status dnat ct direction reply meta skuid != 0 drop",
-            relay.ip(),
-            relay.port()
-        );
-        let _ = writeln!(self.output, "{to_frontend} goto frontend{number}");
-
-        // Direct connections to the relay's port are rejected, because they would bypass the choice
-        // of interfaces.
-        let condition = if forward.refuses {
+    /// Returns the rule that rejects direct connections to the relay's port, which would bypass the
+    /// choice of interfaces. If the service has no target, it rejects translated connections too.
+    fn reject_rule(&self) -> String {
+        let (_, protocol) = self.frontend;
+        let to_relay = match_destination(&self.relay, protocol, self.family());
+        let condition = if self.refuses {
             ""
         } else {
             "ct status & dnat == 0"
         };
-        let reset = if *protocol == Protocol::Tcp {
+        let reset = if protocol == Protocol::Tcp {
             "with tcp reset"
         } else {
             ""
         };
-        let _ = writeln!(
-            self.input,
-            "{} ct state new {condition} reject {reset}",
-            match_destination(relay, *protocol, ip)
-        );
+
+        format!("{to_relay} ct state new {condition} reject {reset}")
+    }
+
+    /// Returns the rule that lets only root's sockets reply from the relay's port, because any user
+    /// can bind that port while no daemon runs.
+    fn relay_reply_rule(&self) -> String {
+        let (_, protocol) = self.frontend;
+        let ip = self.family();
+
+        format!(
+            "{ip} saddr {} {protocol} sport {} ct status dnat ct direction reply meta skuid != 0 drop",
+            self.relay.ip(),
+            self.relay.port()
+        )
     }
 }
 
@@ -173,50 +221,96 @@ fn match_destination(address: &SocketAddr, protocol: Protocol, ip: &str) -> Stri
     )
 }
 
-/// The table.
+/// The table `inet weave-services`.
 pub const TABLES: NftTables = NftTables::new(&[(FAMILY, TABLE)]);
 
 /// Returns the script that replaces the rules.
 #[must_use]
 pub fn script(forwards: &[PortForward]) -> String {
-    let mut chains = ServiceChains::default();
-    for (number, forward) in forwards.iter().enumerate() {
-        chains.add(number, forward);
-    }
+    let chains = [
+        for_each(forwards, |number, forward| forward.balancer_chain(number)),
+        mark_chain(forwards),
+        nat_chains(forwards),
+        filter_chains(forwards),
+    ];
+    nft::replace_table(FAMILY, TABLE, &chains.concat())
+}
 
-    let mut script = nft::delete_table(FAMILY, TABLE);
-    let _ = write!(
-        script,
-        "table {FAMILY} {TABLE} {{\n{}chain priority_mark {{\n{}}}\n",
-        chains.balancers, chains.marks
-    );
+/// Joins the text that `rules` returns for each forward and its index, with a newline after each.
+fn for_each(forwards: &[PortForward], rules: impl Fn(usize, &PortForward) -> String) -> String {
+    forwards
+        .iter()
+        .enumerate()
+        .map(|(number, forward)| rules(number, forward) + "\n")
+        .collect()
+}
 
-    let mark = "ct status dnat ct direction original jump priority_mark\n".to_owned();
+/// Returns the chain that marks the packets of the services' clients.
+fn mark_chain(forwards: &[PortForward]) -> String {
+    let mark_clients = for_each(forwards, |_, forward| forward.mark_rule());
+
+    format!(
+        r#"
+        chain priority_mark {{
+            {mark_clients}
+        }}
+        "#
+    )
+}
+
+/// Returns the base chains that translate connections. The first chain that translates a connection
+/// wins, so these run just before those of iptables and `weave expose`.
+fn nat_chains(forwards: &[PortForward]) -> String {
+    let remote_clients = for_each(forwards, |number, forward| forward.prerouting_rules(number));
+    let local_clients = for_each(forwards, |number, forward| forward.output_rule(number));
+    let masquerade = for_each(forwards, |_, forward| forward.postrouting_rules());
+
+    format!(
+        r#"
+        chain prerouting {{
+            type nat hook prerouting priority -101; policy accept;
+            {remote_clients}
+        }}
+        chain output {{
+            type nat hook output priority -101; policy accept;
+            {local_clients}
+        }}
+        chain postrouting {{
+            type nat hook postrouting priority 99; policy accept;
+            {masquerade}
+        }}
+        "#
+    )
+}
+
+/// Returns the base chains that mark clients' packets, and drop those with a forged source.
+///
+/// The relay treats a client with one of this host's addresses as a local process, so `input` drops
+/// such packets if they come from outside. `IP_FREEBIND` lets any user send from the IPv6 address
+/// of a container, so `sent` allows only root to use a source address that is not local.
+fn filter_chains(forwards: &[PortForward]) -> String {
     let service = MarkText(SERVICE);
-    // The relay treats a client with one of this host's addresses as a local process, so drop such
-    // packets if they come from outside.
-    let borrowed = format!("meta priority {service} iifname != \"lo\" fib saddr type local drop\n");
-    // IP_FREEBIND lets any user send from the IPv6 address of a container, so allow only root to
-    // use a foreign source address.
-    let forged = format!("meta priority {service} meta skuid != 0 fib saddr type != local drop\n");
+    let reject_at_relays = for_each(forwards, |_, forward| forward.reject_rule());
+    let check_relay_replies = for_each(forwards, |_, forward| forward.relay_reply_rule());
 
-    // The first chain that translates a connection decides. These run just before those of iptables
-    // and `weave expose`.
-    let input = format!("{mark}{borrowed}{}", chains.input);
-    let sent = format!("{mark}{forged}{}", chains.sent);
-    for (name, kind, hook, priority, rules) in [
-        ("prerouting", "nat", "prerouting", -101, chains.prerouting),
-        ("output", "nat", "output", -101, chains.output),
-        ("postrouting", "nat", "postrouting", 99, chains.postrouting),
-        ("input", "filter", "input", -2, input),
-        ("forward", "filter", "forward", -2, mark.clone()),
-        ("sent", "filter", "output", -2, sent),
-    ] {
-        let _ = writeln!(
-            script,
-            "chain {name} {{\ntype {kind} hook {hook} priority {priority}; policy accept;\n{rules}}}"
-        );
-    }
-
-    script + "}\n"
+    format!(
+        r#"
+        chain input {{
+            type filter hook input priority -2; policy accept;
+            ct status dnat ct direction original jump priority_mark
+            meta priority {service} iifname != "lo" fib saddr type local drop
+            {reject_at_relays}
+        }}
+        chain forward {{
+            type filter hook forward priority -2; policy accept;
+            ct status dnat ct direction original jump priority_mark
+        }}
+        chain sent {{
+            type filter hook output priority -2; policy accept;
+            ct status dnat ct direction original jump priority_mark
+            meta priority {service} meta skuid != 0 fib saddr type != local drop
+            {check_relay_replies}
+        }}
+        "#
+    )
 }
