@@ -3,8 +3,8 @@
 
 use std::alloc::{GlobalAlloc, Layout, System};
 
-/// Size of the largest block that is wiped, in bytes. Larger blocks are tables and buffers that contain no
-/// keys, and wiping them would fault in their unused pages.
+/// Size of the largest block that is wiped, in bytes. Larger blocks are tables and buffers that
+/// contain no keys, and wiping them would fault in their unused pages.
 const MAX_WIPED: usize = 128 << 10;
 
 #[global_allocator]
@@ -20,7 +20,8 @@ unsafe impl GlobalAlloc for WipingAllocator {
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        // SAFETY: the caller upholds the contract of `alloc_zeroed`, which is the same for `System`.
+        // SAFETY: the caller upholds the contract of `alloc_zeroed`, which is the same for
+        // `System`.
         unsafe { System.alloc_zeroed(layout) }
     }
 
@@ -30,7 +31,8 @@ unsafe impl GlobalAlloc for WipingAllocator {
             unsafe { libc::explicit_bzero(block.cast(), layout.size()) };
         }
 
-        // SAFETY: the caller guarantees that the block was allocated here, by `System`, with this layout.
+        // SAFETY: the caller guarantees that the block was allocated here, by `System`, with this
+        // layout.
         unsafe { System.dealloc(block, layout) }
     }
 

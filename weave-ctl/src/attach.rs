@@ -95,8 +95,8 @@ pub(super) async fn attach(args: AttachArgs, env: &Env) -> Outcome {
     let (mut wanted, container) = split(&args.args)?;
     wanted.extend(args.network);
 
-    // Only explicit addresses and `--allow-source` can require a grant from an admin. Skip the slow check
-    // for all other attachments.
+    // Only explicit addresses and `--allow-source` can require a grant from an admin. Skip the slow
+    // check for all other attachments.
     let may_need_grant = args.args.len() > 1 || args.allow_source.is_some();
 
     let settings = AttachSettings {

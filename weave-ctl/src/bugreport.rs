@@ -72,8 +72,8 @@ fn default_name() -> PathBuf {
     format!("weave-bugreport-{}.tar.gz", now.as_secs()).into()
 }
 
-/// Writes a file that only its owner can read. Fails if the path exists, because another user may have
-/// planted a link there.
+/// Writes a file that only its owner can read. Fails if the path exists, because another user may
+/// have planted a link there.
 pub(crate) fn create_private(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut file = File::options()
         .write(true)

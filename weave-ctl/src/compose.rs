@@ -62,8 +62,8 @@ struct UpArgs {
     /// Check the hosts, and only show what would change
     #[arg(long)]
     dry_run: bool,
-    // These flags of `docker compose up` are accepted and ignored. People type them out of habit, and
-    // weave always behaves as if they were given.
+    // These flags of `docker compose up` are accepted and ignored. People type them out of habit,
+    // and weave always behaves as if they were given.
     #[arg(short, long, hide = true)]
     detach: bool,
     #[arg(long, hide = true)]
@@ -147,8 +147,8 @@ impl SetupArgs {
     }
 }
 
-// These options are accepted both before the action, as in Compose, and after it. They aren't global
-// options, because clap would then drop the values given on one side.
+// These options are accepted both before the action, as in Compose, and after it. They aren't
+// global options, because clap would then drop the values given on one side.
 #[derive(Debug, Default, clap::Args)]
 struct ProjectArgs {
     /// Compose file; can be repeated

@@ -67,8 +67,8 @@ pub(super) async fn dns_lookup(args: DnsLookupArgs, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Returns `NAME.NETWORK.DOMAIN` or `NAME.PROJECT.DOMAIN` for each network or project in which the short
-/// name exists.
+/// Returns `NAME.NETWORK.DOMAIN` or `NAME.PROJECT.DOMAIN` for each network or project in which the
+/// short name exists.
 fn full_names(dns: &Dns, short: &str) -> BTreeSet<String> {
     let domain = dns.domain.trim_end_matches('.');
     let mut full = BTreeSet::new();
@@ -85,7 +85,8 @@ fn full_names(dns: &Dns, short: &str) -> BTreeSet<String> {
     full
 }
 
-/// Returns the value from the environment if there is one, and otherwise fetches it from the daemon.
+/// Returns the value from the environment if there is one, and otherwise fetches it from the
+/// daemon.
 async fn given_or_fetched(given: Option<&str>, path: &str, env: &Env) -> Result<String, Failure> {
     match given {
         Some(given) => Ok(given.to_owned()),
@@ -122,7 +123,8 @@ pub(super) async fn dns_args(format: Format, env: &Env) -> Outcome {
             format.print(&json!(null), "");
             Ok(())
         }
-        // Fail silently. The output is substituted into another command line, so it may only contain options.
+        // Fail silently. The output is substituted into another command line, so it may only
+        // contain options.
         Err(failure) => Err(Failure::silent(failure.code)),
     }
 }

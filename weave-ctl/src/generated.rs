@@ -52,14 +52,16 @@ fn script(shell: Shell) -> String {
     let [short, long] = NAMES;
 
     match shell {
-        // One completion function serves both command names. zsh reads the names from the first line.
+        // One completion function serves both command names. zsh reads the names from the first
+        // line.
         Shell::Zsh => generate(generator, short).replacen(
             "#compdef weave",
             &format!("#compdef {short} {long}"),
             1,
         ),
         Shell::Bash => NAMES.map(|name| generate(generator, name)).concat(),
-        // clap's generator for fish omits the values of positional arguments, so add the status pages by hand.
+        // clap's generator for fish omits the values of positional arguments, so add the status
+        // pages by hand.
         Shell::Fish => {
             let pages = query::status_pages().collect::<Vec<_>>().join(" ");
             let scripts = NAMES.map(|name| {

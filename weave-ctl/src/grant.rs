@@ -102,8 +102,8 @@ pub(super) async fn grant(args: GrantArgs, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Warns about network names that may be misspelt. An unknown name isn't an error, because the grant
-/// allows the host to create that network.
+/// Warns about network names that may be misspelt. An unknown name isn't an error, because the
+/// grant allows the host to create that network.
 async fn warn_of_unknown_networks(names: &[String], env: &Env) -> Outcome {
     let networks = env.client().send(&ListNetworks).await?.networks;
 
@@ -116,8 +116,8 @@ async fn warn_of_unknown_networks(names: &[String], env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Warns if other hosts refuse the addresses, names or labels that a command has added. The command still
-/// succeeds, because they work on this host and an admin may grant them later.
+/// Warns if other hosts refuse the addresses, names or labels that a command has added. The command
+/// still succeeds, because they work on this host and an admin may grant them later.
 pub(crate) async fn warn_if_refused(env: &Env, is_added: impl Fn(&RefusedResource) -> bool) {
     let report = within(READ_TIMEOUT, env.client().report()).await;
     let cluster = report

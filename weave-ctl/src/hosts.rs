@@ -1,8 +1,8 @@
-//! `weave invite`, `revoke`, `lock` and `recover`: commands that manage the members of a cluster with
-//! host keys (cli.md 4.18).
+//! `weave invite`, `revoke`, `lock` and `recover`: commands that manage the members of a cluster
+//! with host keys (cli.md 4.18).
 //!
-//! This module defines their arguments and prints their results. The work is done by the daemon, and by
-//! `weave_launcher::trust`.
+//! This module defines their arguments and prints their results. The work is done by the daemon,
+//! and by `weave_launcher::trust`.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -5,8 +5,8 @@
 //! command ── kubectl port-forward ──▶ pod weave-reader-0: relay ──▶ reader socket of that node's daemon
 //! ```
 //!
-//! The relay runs in its own pod, and not in the pods of the DaemonSet, because anyone who may execute
-//! commands in those or forward their ports is effectively root on the node.
+//! The relay runs in its own pod, and not in the pods of the DaemonSet, because anyone who may
+//! execute commands in those or forward their ports is effectively root on the node.
 
 use std::io::{self, BufRead as _, BufReader};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -62,7 +62,8 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     let command = parse_query(&words)?;
     let forward = KubectlPortForward::start(&options)?;
 
-    // Ignore the process's environment variables, which are meant for a daemon on the workstation itself.
+    // Ignore the process's environment variables, which are meant for a daemon on the workstation
+    // itself.
     let env =
         Env::from_lookup(|name| (name == "WEAVE_HTTP_ADDR").then(|| forward.address.to_string()));
     dispatch(command, &env, args).map_err(|mut failure| {
@@ -78,8 +79,8 @@ fn migrate(words: &[String], kubectl_options: Vec<String>) -> Outcome {
     weave_launcher::kube::migrate::run(&args, kubectl_options)
 }
 
-/// If this program runs as kubectl's plugin, rewrites the `weave` commands in a piece of advice to their
-/// `kubectl weave` form. Otherwise returns the text unchanged.
+/// If this program runs as kubectl's plugin, rewrites the `weave` commands in a piece of advice to
+/// their `kubectl weave` form. Otherwise returns the text unchanged.
 pub(crate) fn advice(text: &str) -> String {
     if is_plugin() {
         through_kubectl(text)
@@ -213,8 +214,8 @@ impl KubectlPortForward {
         let address = kubectl.0.stdout.take().and_then(|output| {
             let mut lines = BufReader::new(output).lines().map_while(Result::ok);
             let address = lines.find_map(|line| forwarded_from(&line));
-            // Keep draining the output. kubectl prints a line for each connection, and would block on a full
-            // pipe.
+            // Keep draining the output. kubectl prints a line for each connection, and would block
+            // on a full pipe.
             std::thread::spawn(move || lines.for_each(drop));
             address
         });
@@ -268,8 +269,8 @@ pub(crate) async fn relay(env: &Env) -> Outcome {
     }
 }
 
-/// Answers a request with an error that says that the node's daemon is down. Without an answer, the command
-/// would look for the cause on the workstation.
+/// Answers a request with an error that says that the node's daemon is down. Without an answer, the
+/// command would look for the cause on the workstation.
 async fn refuse(mut client: TcpStream) -> io::Result<()> {
     const TEXT: &str = "weave is not running on the node of the pod weave-reader-0. See 'kubectl -n kube-system get pods -o wide'.";
 
@@ -283,7 +284,8 @@ async fn refuse(mut client: TcpStream) -> io::Result<()> {
     client.write_all(response.as_bytes()).await?;
     client.shutdown().await?;
 
-    // Drain the request, because closing a socket with unread data makes the kernel reset the connection.
+    // Drain the request, because closing a socket with unread data makes the kernel reset the
+    // connection.
     tokio::io::copy(&mut client, &mut tokio::io::sink())
         .await
         .map(drop)

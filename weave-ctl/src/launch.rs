@@ -36,8 +36,8 @@ pub(crate) struct InitArgs {
 pub(crate) struct JoinArgs {
     #[command(flatten)]
     start: StartArgs,
-    // Collect all other arguments here instead of letting clap reject them, because its errors would print
-    // parts of a token.
+    // Collect all other arguments here instead of letting clap reject them, because its errors
+    // would print parts of a token.
     words: Vec<String>,
 }
 
@@ -110,7 +110,8 @@ pub(crate) fn join(args: JoinArgs, env: &Env) -> Outcome {
 }
 
 pub(crate) fn migrate(mut args: MigrateArgs, env: &Env) -> Outcome {
-    // Accept `--dry-run` after a peer too, where clap has collected it as just another trailing argument.
+    // Accept `--dry-run` after a peer too, where clap has collected it as just another trailing
+    // argument.
     let dry_run_flags = args
         .changes
         .extract_if(.., |word| word == "--dry-run")

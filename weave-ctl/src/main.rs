@@ -144,8 +144,9 @@ enum Command {
 }
 
 impl Command {
-    /// Returns whether the command may run even if Docker's client is set up for another machine. That applies
-    /// to commands that don't depend on this host's state, or that can only be meant for this host.
+    /// Returns whether the command may run even if Docker's client is set up for another machine.
+    /// That applies to commands that don't depend on this host's state, or that can only be meant
+    /// for this host.
     fn skips_remote_docker_check(&self, env: &Env) -> bool {
         match self {
             Self::Launch(args) => args.is_daemon(env),
@@ -198,8 +199,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// With `--json`, prints a failure as JSON if the command hasn't printed anything, so that scripts always
-/// get JSON.
+/// With `--json`, prints a failure as JSON if the command hasn't printed anything, so that scripts
+/// always get JSON.
 fn print_json_error(args: &[String], failure: &Failure) {
     // Ignore `--json` after `weave run`, whose arguments belong to another program.
     let is_run = args
@@ -440,8 +441,8 @@ pub(crate) fn out(text: &str) {
     let _ = try_out(text);
 }
 
-/// Prints on standard output, and reports a closed pipe. Commands that stream output use this to know when
-/// to stop.
+/// Prints on standard output, and reports a closed pipe. Commands that stream output use this to
+/// know when to stop.
 fn try_out(text: &str) -> std::io::Result<()> {
     #[cfg(test)]
     tests::PRINTED.with_borrow_mut(|printed| printed.push_str(text));

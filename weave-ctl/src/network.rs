@@ -1,4 +1,5 @@
-//! `weave network`: lists, creates, inspects and removes named networks (docs/reference/networks.md).
+//! `weave network`: lists, creates, inspects and removes named networks
+//! (docs/reference/networks.md).
 //!
 //! This module defines the arguments and formats the tables. `weave_operations::network` makes the
 //! changes in the daemon and in Docker.
@@ -112,7 +113,8 @@ pub(super) async fn network(args: NetworkArgs, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Removes the networks, continuing after failures, and prints the name of each one that was removed.
+/// Removes the networks, continuing after failures, and prints the name of each one that was
+/// removed.
 async fn remove(names: Vec<NetworkName>, env: &Env) -> Outcome {
     let mut outcome = Ok(());
 

@@ -118,8 +118,8 @@ pub(super) fn options(args: OptionsArgs, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Prints the configuration of the daemon's last start, or the one that it would use if it has never
-/// started. Options with non-default values come first.
+/// Prints the configuration of the daemon's last start, or the one that it would use if it has
+/// never started. Options with non-default values come first.
 fn show(args: &OptionsArgs, env: &Env) -> Outcome {
     let effective = options::effective(env)?;
 

@@ -69,7 +69,8 @@ fn cells(host: &str, path: &PathRow) -> [String; 7] {
         None => path.via.as_ref().map(|relay| format!("via {relay}")),
     };
 
-    // Show round-trip time and loss only for a working path. For other paths they are missing or stale.
+    // Show round-trip time and loss only for a working path. For other paths they are missing or
+    // stale.
     let is_working = path.health == PathHealth::Working;
     let round_trip = if is_working {
         path.round_trip_micros

@@ -310,8 +310,8 @@ fn read_file(name: String) -> Result<PolicyFile, Failure> {
     }
 }
 
-/// Reads at most one byte more than the size limit, which is enough for the caller to detect an oversized
-/// file.
+/// Reads at most one byte more than the size limit, which is enough for the caller to detect an
+/// oversized file.
 fn read_limited(source: impl Read) -> io::Result<String> {
     io::read_to_string(source.take(MAX_FILE as u64 + 1))
 }

@@ -62,8 +62,8 @@ pub(super) async fn env(args: EnvArgs, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Prints advice if the current directory has a Compose project that the proxy won't attach. The proxy sends
-/// a warning too, but Compose 1 doesn't print it.
+/// Prints advice if the current directory has a Compose project that the proxy won't attach. The
+/// proxy sends a warning too, but Compose 1 doesn't print it.
 fn note_compose_file() {
     let files =
         ["compose", "docker-compose"].map(|name| [format!("{name}.yaml"), format!("{name}.yml")]);
@@ -107,8 +107,8 @@ pub(super) async fn config(format: Format, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Returns the shell commands for `weave env`. They save the current `DOCKER_HOST`, unless it already points
-/// to the proxy.
+/// Returns the shell commands for `weave env`. They save the current `DOCKER_HOST`, unless it
+/// already points to the proxy.
 fn exports(address: &str, current: &str) -> String {
     let proxy = shell::quote(address);
     if current == address {

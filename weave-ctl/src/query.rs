@@ -1,7 +1,7 @@
 //! `weave status`, `weave report` and `weave version` (cli.md 4.1, 4.12, 4.13).
 //!
-//! These commands come from Weave Net, and scripts parse their output. So they keep Weave Net's format
-//! when the output is not a terminal. The daemon renders most status pages itself.
+//! These commands come from Weave Net, and scripts parse their output. So they keep Weave Net's
+//! format when the output is not a terminal. The daemon renders most status pages itself.
 
 use std::time::Duration;
 
@@ -107,8 +107,8 @@ pub(super) async fn status(args: &StatusArgs, env: &Env) -> Outcome {
 }
 
 impl StatusArgs {
-    /// Returns the blank line that surrounds the summary page, or nothing for other output. Weave Net printed
-    /// it even if the daemon was not running.
+    /// Returns the blank line that surrounds the summary page, or nothing for other output. Weave
+    /// Net printed it even if the daemon was not running.
     fn frame(&self) -> &'static str {
         match self.output {
             Output::Text if self.page.is_empty() => "\n",
@@ -199,8 +199,8 @@ async fn rendered_report(format: Option<&str>, client: &DaemonClient) -> Result<
 }
 
 pub(super) fn version(args: &VersionArgs, env: &Env) -> Outcome {
-    /// Time limit for the daemon's version. It is short, because the command can print its own version
-    /// without an answer.
+    /// Time limit for the daemon's version. It is short, because the command can print its own
+    /// version without an answer.
     const TIMEOUT: Duration = Duration::from_secs(5);
 
     let ours = env!("CARGO_PKG_VERSION");

@@ -1,8 +1,8 @@
 //! Detection of a Docker client that is set up for another machine, by `DOCKER_HOST`, `-H` in
 //! `DOCKER_CLIENT_ARGS`, or a Docker context.
 //!
-//! Weave Net ran its commands on that other machine (cli.md 1.1). weave always works on the local host, so
-//! it refuses to run instead of changing the wrong machine.
+//! Weave Net ran its commands on that other machine (cli.md 1.1). weave always works on the local
+//! host, so it refuses to run instead of changing the wrong machine.
 
 use std::fs;
 use std::net::{ToSocketAddrs as _, UdpSocket};

@@ -95,9 +95,9 @@ fn docker_run(args: &RunArgs) -> Result<Vec<String>, Failure> {
     // Docker uses the last `--detach`, so users can override this one with `--detach=false`.
     let mut command = vec!["run".to_owned(), "--detach".to_owned()];
 
-    // Always set WEAVE_CIDR, because even an empty value attaches the container under --no-default-ipalloc.
-    // The exception is if the user sets it and gives no addresses: the proxy uses the first value, so this
-    // one would override theirs.
+    // Always set WEAVE_CIDR, because even an empty value attaches the container under
+    // --no-default-ipalloc. The exception is if the user sets it and gives no addresses: the proxy
+    // uses the first value, so this one would override theirs.
     if !addresses.is_empty() || !rest.iter().any(|arg| arg.contains(CIDR_VARIABLE)) {
         command.push(format!("--env={CIDR_VARIABLE}={}", addresses.join(" ")));
     }

@@ -1,5 +1,5 @@
-//! `weave stop` (cli.md 4.15): stops the daemon, but leaves the bridge, the addresses and the fast path in
-//! place.
+//! `weave stop` (cli.md 4.15): stops the daemon, but leaves the bridge, the addresses and the fast
+//! path in place.
 
 use weave_launcher::stop::{self, StopPurpose};
 

@@ -96,8 +96,8 @@ pub(super) async fn prime(env: &Env) -> Outcome {
     primed.await.map(drop)
 }
 
-/// Returns a warning if `rmpeer` won't have the effect that the user probably expects. This can't be an
-/// error, because scripts written for Weave Net expect success even for an unknown peer.
+/// Returns a warning if `rmpeer` won't have the effect that the user probably expects. This can't
+/// be an error, because scripts written for Weave Net expect success even for an unknown peer.
 fn removal_warning(report: &Report, peer: &str) -> Option<String> {
     let mut hosts = report.cluster.iter().flat_map(|cluster| &cluster.hosts);
     if let Some(host) = hosts.find(|host| host.name == peer || host.nick_name == peer) {

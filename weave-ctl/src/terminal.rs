@@ -1,7 +1,7 @@
 //! Output helpers that all read-only commands share.
 //!
-//! `Format` implements `--json`, and `Terminal` lays out and colours tables. The module also has the
-//! commands' time limits, progress messages, and pages that refresh at an interval.
+//! `Format` implements `--json`, and `Terminal` lays out and colours tables. The module also has
+//! the commands' time limits, progress messages, and pages that refresh at an interval.
 
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
@@ -17,13 +17,14 @@ const PROGRESS_AFTER: Duration = Duration::from_secs(1);
 
 /// Time limit of a command that reads the state of this host.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time limit of commands that boot scripts run. They wait up to a minute for a daemon that is starting.
+/// Time limit of commands that boot scripts run. They wait up to a minute for a daemon that is
+/// starting.
 pub const BOOT_TIMEOUT: Duration = Duration::from_secs(65);
 /// Width of a terminal whose size is unknown, and of paragraphs in a pipe.
 const DEFAULT_WIDTH: usize = 80;
 
-// This struct has no doc comment on purpose: clap would use it as the description of every command that
-// flattens the struct.
+// This struct has no doc comment on purpose: clap would use it as the description of every command
+// that flattens the struct.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub struct Format {
     /// Print JSON
@@ -82,7 +83,8 @@ impl Terminal {
         }
     }
 
-    /// Returns the width available to tables. It is unlimited in a pipe, so that each row stays on one line.
+    /// Returns the width available to tables. It is unlimited in a pipe, so that each row stays on
+    /// one line.
     pub fn table_width(self) -> usize {
         if self.is_terminal {
             self.width

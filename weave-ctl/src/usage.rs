@@ -1,7 +1,7 @@
 //! The usage text that `weave help` prints (cli.md 1.3).
 //!
-//! It lists the commands on one screen. The main ones are grouped under headings, with the descriptions
-//! from their clap definitions, and the rest are only named.
+//! It lists the commands on one screen. The main ones are grouped under headings, with the
+//! descriptions from their clap definitions, and the rest are only named.
 
 use clap::CommandFactory as _;
 
@@ -126,8 +126,8 @@ fn names_after<'a>(heading: &str, names: impl IntoIterator<Item = &'a str>) -> S
     text
 }
 
-/// Last line of an error about wrong arguments. It replaces the full usage text, which would scroll the
-/// reason out of sight.
+/// Last line of an error about wrong arguments. It replaces the full usage text, which would scroll
+/// the reason out of sight.
 pub(crate) const HINT: &str =
     "'weave help' lists the commands, 'weave <command> --help' explains one.";
 

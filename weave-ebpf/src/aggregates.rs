@@ -1,8 +1,9 @@
 //! Counts traffic by pair of endpoints, for `weave flows` and policy suggestions (control.md 9.2).
 //!
-//! An *aggregate* in `AGGREGATES` sums up all flows between one container port, one remote address and one
-//! server port. A hash map lookup for every packet would be too slow. So the array `AGGR_FLOWS` remembers
-//! recent flows, and only one packet of a flow every few seconds, its *sample*, goes on to the map.
+//! An *aggregate* in `AGGREGATES` sums up all flows between one container port, one remote address
+//! and one server port. A hash map lookup for every packet would be too slow. So the array
+//! `AGGR_FLOWS` remembers recent flows, and only one packet of a flow every few seconds, its
+//! *sample*, goes on to the map.
 #![expect(
     clippy::needless_borrows_for_generic_args,
     reason = "a copy of a key would need the stack"
@@ -30,7 +31,8 @@ const SLOT_BITS: u32 = 15;
 const SYN: u32 = 0x0200;
 const RST: u32 = 0x0400;
 const ACK: u32 = 0x1000;
-/// Interval at which a flow is sampled, in kernel ticks (jiffies). That is 1 to 10 s, depending on `HZ`.
+/// Interval at which a flow is sampled, in kernel ticks (jiffies). That is 1 to 10 s, depending on
+/// `HZ`.
 const SAMPLE: u32 = 1024;
 /// Silence after which a flow without a handshake counts as a new one, in ticks.
 const SILENCE: u32 = 32 * SAMPLE;
@@ -54,13 +56,14 @@ pub static AGGR_QUOTAS: HashMap<u32, AggregateQuota, { MAX_QUOTAS as usize }, ON
 #[btf_map]
 pub static AGGR_FLAGS: Array<u32, 2> = Array::new();
 
-/// Wakes the daemon when there is a new connection, so that it can look up the containers' names before a
-/// short-lived container exits.
+/// Wakes the daemon when there is a new connection, so that it can look up the containers' names
+/// before a short-lived container exits.
 #[btf_map]
 pub static AGGR_EVENTS: RingBuf<u32, 65536> = RingBuf::new();
 
-/// Recent flows, indexed by their hash. The upper half of a value contains further bits of the hash, to
-/// detect collisions. The lower half is the tick of the last sample, combined with [`DIRECTIONS`].
+/// Recent flows, indexed by their hash. The upper half of a value contains further bits of the
+/// hash, to detect collisions. The lower half is the tick of the last sample, combined with
+/// [`DIRECTIONS`].
 #[btf_map]
 pub static AGGR_FLOWS: Array<u64, { 1 << SLOT_BITS }> = Array::new();
 
@@ -77,8 +80,8 @@ pub fn count(ctx: &TcContext, port: u32, direction: Direction, is_denied: bool) 
     });
 }
 
-/// Counts one frame. `flags` are the flags of [`AggregateKey`], on the assumption that the frame's sender is
-/// the client. This is a global BPF function so that the verifier checks it only once.
+/// Counts one frame. `flags` are the flags of [`AggregateKey`], on the assumption that the frame's
+/// sender is the client. This is a global BPF function so that the verifier checks it only once.
 ///
 /// # Safety
 /// `skb` is the context of the running program.
@@ -91,8 +94,9 @@ pub unsafe extern "C" fn count_aggregate(skb: *mut __sk_buff, port: u32, flags: 
     .into()
 }
 
-/// Returns `Some(true)` if the frame's flow was sampled recently, so that the frame needs no counting. This
-/// is a shortcut that spares the most common frames, plain IPv4 TCP and UDP, the full [`observe`].
+/// Returns `Some(true)` if the frame's flow was sampled recently, so that the frame needs no
+/// counting. This is a shortcut that spares the most common frames, plain IPv4 TCP and UDP, the
+/// full [`observe`].
 #[inline(always)]
 fn is_sampled(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<bool> {
     const PORTS: usize = ETH_LEN + Ipv4Hdr::LEN;
@@ -106,8 +110,8 @@ fn is_sampled(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<bool> {
         return None;
     }
 
-    // In a non-first fragment these bytes aren't ports. That is harmless, because such fragments are never
-    // counted anyway.
+    // In a non-first fragment these bytes aren't ports. That is harmless, because such fragments
+    // are never counted anyway.
     let (remote, ports) = match flags & AggregateKey::OUTBOUND {
         0 => (
             word::<u32, _>(frame, ETH_LEN + 12),
@@ -131,8 +135,8 @@ struct Recent {
 }
 
 impl Recent {
-    /// Looks up the slot of a flow. `ports` contains the container's port and then the remote port, as they
-    /// appear in the header of a packet that the container sends.
+    /// Looks up the slot of a flow. `ports` contains the container's port and then the remote port,
+    /// as they appear in the header of a packet that the container sends.
     #[inline(always)]
     fn find(remote: u64, ports: u32, ifindex: u32, protocol: u8, flags: u8) -> Option<Self> {
         let mix = |value: u64| value.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -141,8 +145,8 @@ impl Recent {
         let hash = mix(mix(remote).rotate_left(32) ^ rest);
         let slot = AGGR_FLOWS.get_ptr_mut((hash >> (64 - SLOT_BITS)) as u32)?;
 
-        // SAFETY: the helper has no preconditions. `slot` points to an aligned integer in a map, which all CPUs
-        // read and write atomically.
+        // SAFETY: the helper has no preconditions. `slot` points to an aligned integer in a map,
+        // which all CPUs read and write atomically.
         let (now, found) = unsafe { (bpf_jiffies64() as u32, slot.read_volatile()) };
         let now = now & !DIRECTIONS;
         let age = if (found >> 32) as u32 == (hash >> 17) as u32 {
@@ -179,8 +183,8 @@ fn is_watched() -> Option<bool> {
     Some(unsafe { AGGR_FLAGS.get_ptr(WATCHED)?.read_volatile() } != 0)
 }
 
-/// Parses a frame and, if it is a sample or the start of a connection, updates its aggregate. Returns `None`
-/// if the frame isn't counted.
+/// Parses a frame and, if it is a sample or the start of a connection, updates its aggregate.
+/// Returns `None` if the frame isn't counted.
 #[inline(always)]
 fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
     let is_sent = flags & AggregateKey::OUTBOUND != 0;
@@ -199,8 +203,8 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
         }
         ETH_P_IPV6 => {
             let [first, a, b, c, d] = read::<[u64; 5]>(ctx, ETH_LEN)?;
-            // Skip a fragment header (44), which is eight bytes long. Only the first fragment has ports, so ignore
-            // the others.
+            // Skip a fragment header (44), which is eight bytes long. Only the first fragment has
+            // ports, so ignore the others.
             let (next, extension) = match (first >> 48) as u8 {
                 44 => (
                     read::<u32>(ctx, ETH_LEN + Ipv6Hdr::LEN)
@@ -265,8 +269,8 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
     }
 
     let is_syn = tcp & (SYN | ACK) == SYN;
-    // For protocols without a handshake, a flow is new after a silence, unless it turns out below to be the
-    // reply to a known aggregate. An echo reply is never new.
+    // For protocols without a handshake, a flow is new after a silence, unless it turns out below
+    // to be the reply to a known aggregate. An echo reply is never new.
     let mut is_new = is_syn || (protocol != TCP && recent.age >= SILENCE && (from != 0 || to == 0));
     let mut key = AggregateKey {
         remote,
@@ -290,9 +294,10 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
 
     let counts = match counts {
         Some(counts) => counts,
-        // No aggregate exists. Create one for a new connection, and also for a flow that began before counting
-        // did, taking the lower port as the server's if it is below the client range. Do the latter only for
-        // packets that the container sends, since only those prove that it takes part.
+        // No aggregate exists. Create one for a new connection, and also for a flow that began
+        // before counting did, taking the lower port as the server's if it is below the client
+        // range. Do the latter only for packets that the container sends, since only those prove
+        // that it takes part.
         None if is_new
             || (flags == AggregateKey::OUTBOUND
                 && tcp & SYN == 0
@@ -329,8 +334,8 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
     Some(())
 }
 
-/// Creates an aggregate if its quota allows. If that fails for a new connection, counts the connection as
-/// lost.
+/// Creates an aggregate if its quota allows. If that fails for a new connection, counts the
+/// connection as lost.
 #[inline(always)]
 fn add_aggregate(key: &AggregateKey, is_new: bool) -> Option<*mut AggregateCounts> {
     let index = key.quota();
@@ -370,8 +375,8 @@ fn add_aggregate(key: &AggregateKey, is_new: bool) -> Option<*mut AggregateCount
 /// `counter` points into the value of a map.
 #[inline(always)]
 unsafe fn add(counter: *mut u64, amount: u64) {
-    // SAFETY: the caller guarantees that the pointer is valid. This uses assembly because Rust's atomic types
-    // don't offer this operation on BPF.
+    // SAFETY: the caller guarantees that the pointer is valid. This uses assembly because Rust's
+    // atomic types don't offer this operation on BPF.
     unsafe {
         #[cfg(target_arch = "bpf")]
         core::arch::asm!("lock *(u64 *)({0} + 0) += {1}", in(reg) counter, in(reg) amount);

@@ -1,8 +1,9 @@
-//! Enforces which IP addresses each host may use, in a cluster with host keys. It applies the rules of
-//! [`weave_common::allowed`] to outgoing and incoming frames (wire.md 13.11).
+//! Enforces which IP addresses each host may use, in a cluster with host keys. It applies the rules
+//! of [`weave_common::allowed`] to outgoing and incoming frames (wire.md 13.11).
 //!
-//! A frame is first parsed into the per-CPU map `PACKET`, and the other functions read it from there. The
-//! parsed form would not fit on the stack, and global functions cannot take pointers in Linux 5.10.
+//! A frame is first parsed into the per-CPU map `PACKET`, and the other functions read it from
+//! there. The parsed form would not fit on the stack, and global functions cannot take pointers in
+//! Linux 5.10.
 
 use core::mem::offset_of;
 
@@ -25,8 +26,8 @@ use crate::flow_cache::{self, SLOTS, Slot};
 use crate::maps::{ALLOWED, OWNERS, UNALLOWED, config, count, mac};
 use crate::packet::{ETH_LEN, ETH_P_IPV6, eth_words, header_at, store, word};
 
-/// Hop limit that identifies neighbour discovery. Such packets are never cached, because their admission
-/// depends on more than their addresses.
+/// Hop limit that identifies neighbour discovery. Such packets are never cached, because their
+/// admission depends on more than their addresses.
 pub const DISCOVERY_HOP_LIMIT: u8 = 255;
 
 // Kinds of cached look-up. A cache key combines one of them with a peer's short ID.
@@ -63,8 +64,8 @@ pub fn relays_floods(config: &Config) -> bool {
     config.flags & Config::SHARES_TREE != 0
 }
 
-/// Returns the peer to which an outgoing frame should be sent, or [`ALL`] or [`NOBODY`]. `by_mac` is the peer
-/// at which the destination MAC address was learnt, or [`ALL`]. Refusals are counted.
+/// Returns the peer to which an outgoing frame should be sent, or [`ALL`] or [`NOBODY`]. `by_mac`
+/// is the peer at which the destination MAC address was learnt, or [`ALL`]. Refusals are counted.
 #[inline(always)]
 pub fn route(ctx: &TcContext, config: &Config, by_mac: u32) -> u32 {
     if !is_on(config) {
@@ -84,8 +85,8 @@ pub fn route(ctx: &TcContext, config: &Config, by_mac: u32) -> u32 {
     } else if peer != config.short_id
         && admit_packet(config.short_id, 0) == Admission::Refused as u32
     {
-        // The receiver will refuse this frame's source address. Send it anyway, but record the refusal so that
-        // this host's operator sees the problem too.
+        // The receiver will refuse this frame's source address. Send it anyway, but record the
+        // refusal so that this host's operator sees the problem too.
         count!(ctx, sent_unallowed);
         core::hint::black_box(record_refusal(config.short_id, 0));
     } else {
@@ -106,8 +107,8 @@ pub fn agrees(ctx: &TcContext, config: &Config, by_mac: u32) -> bool {
     route_packet(by_mac) == by_mac && admit_packet(config.short_id, 0) != Admission::Refused as u32
 }
 
-/// Checks the source address of a frame from the peer `src`, and returns how far the frame may be trusted for
-/// MAC learning. Returns `None`, and counts that, if the frame is refused.
+/// Checks the source address of a frame from the peer `src`, and returns how far the frame may be
+/// trusted for MAC learning. Returns `None`, and counts that, if the frame is refused.
 #[inline(always)]
 pub fn admit(ctx: &TcContext, config: &Config, src: u32, is_relayed: bool) -> Option<MacAuthority> {
     if !is_on(config) {
@@ -139,8 +140,9 @@ pub fn admit(ctx: &TcContext, config: &Config, src: u32, is_relayed: bool) -> Op
     None
 }
 
-/// Like [`admit`], for a frame that begins at byte `start` and comes directly from `src`. It succeeds only if
-/// the source address alone justifies admission, so that the result can be cached. Counts nothing.
+/// Like [`admit`], for a frame that begins at byte `start` and comes directly from `src`. It
+/// succeeds only if the source address alone justifies admission, so that the result can be cached.
+/// Counts nothing.
 #[inline(always)]
 pub fn admit_by_address(ctx: &TcContext, start: u32, src: u32) -> Option<MacAuthority> {
     parse(ctx, start);
@@ -150,9 +152,9 @@ pub fn admit_by_address(ctx: &TcContext, start: u32, src: u32) -> Option<MacAuth
         .then_some(MacAuthority::of(is_granted, false))
 }
 
-/// Rewrites a frame's destination MAC address to that of the local interface which owns its destination IP
-/// address, and returns where that interface is. This guards against a stale or poisoned neighbour cache at
-/// the sender.
+/// Rewrites a frame's destination MAC address to that of the local interface which owns its
+/// destination IP address, and returns where that interface is. This guards against a stale or
+/// poisoned neighbour cache at the sender.
 #[inline(never)]
 pub fn readdress(ctx: &TcContext) -> Option<&'static MacEntry> {
     parse(ctx, 0);
@@ -164,8 +166,8 @@ pub fn readdress(ctx: &TcContext) -> Option<&'static MacEntry> {
     store(ctx, &address).then_some(to)
 }
 
-/// Returns whether a flooded frame must be withheld from a neighbour, and counts that. Nothing is withheld if
-/// hosts relay floods, because the neighbour then has to pass all of them on.
+/// Returns whether a flooded frame must be withheld from a neighbour, and counts that. Nothing is
+/// withheld if hosts relay floods, because the neighbour then has to pass all of them on.
 #[inline(always)]
 pub fn is_hidden(ctx: &TcContext, neighbour: u32) -> bool {
     if !config().is_some_and(|config| is_on(config) && !relays_floods(config)) {
@@ -182,8 +184,9 @@ pub fn is_hidden(ctx: &TcContext, neighbour: u32) -> bool {
     is_hidden
 }
 
-/// Returns [`ALL`] if a flood should follow the spanning tree. In a partial mesh, ARP and neighbour discovery
-/// are not flooded: for those it returns the peer that owns the requested address, or else [`NOBODY`].
+/// Returns [`ALL`] if a flood should follow the spanning tree. In a partial mesh, ARP and neighbour
+/// discovery are not flooded: for those it returns the peer that owns the requested address, or
+/// else [`NOBODY`].
 #[inline(always)]
 pub fn flood_route(ctx: &TcContext, config: &Config) -> u32 {
     if !is_on(config) || !relays_floods(config) {
@@ -207,7 +210,8 @@ impl Frame for Inner {
     }
 }
 
-/// Adapter that lets the shared rules query the map `ALLOWED`. Hosts are identified by their short IDs.
+/// Adapter that lets the shared rules query the map `ALLOWED`. Hosts are identified by their short
+/// IDs.
 struct Trie;
 
 impl AllowedTable for Trie {
@@ -254,16 +258,16 @@ fn cached(ctx: &TcContext, question: u32, answer: u32) -> u32 {
     unsafe { cached_answer(ctx.skb.skb, question, answer) }
 }
 
-/// Returns the value of the longest prefix that matches `ip` in one key space of `ALLOWED`, or 0 if none
-/// matches.
+/// Returns the value of the longest prefix that matches `ip` in one key space of `ALLOWED`, or 0 if
+/// none matches.
 #[inline(always)]
 fn look_up(space: u32, ip: Ipv6) -> u16 {
     allowed_entry(space, ip[0], ip[1]) as u16
 }
 
-// The `no_mangle` functions below are global BPF functions, which the verifier checks once instead of at every
-// call. They must return a value, so callers that ignore it use `black_box` to stop the compiler from
-// removing it.
+// The `no_mangle` functions below are global BPF functions, which the verifier checks once instead
+// of at every call. They must return a value, so callers that ignore it use `black_box` to stop the
+// compiler from removing it.
 
 /// Parses the frame at byte `start` into `PACKET`.
 ///
@@ -324,8 +328,8 @@ extern "C" fn route_flood(own_id: u32) -> u32 {
     }
 }
 
-/// Records that a peer isn't allowed to use the source address of `PACKET`, or its destination address, so
-/// that `weave doctor` can report it.
+/// Records that a peer isn't allowed to use the source address of `PACKET`, or its destination
+/// address, so that `weave doctor` can report it.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn record_refusal(peer: u32, is_destination: u32) -> u32 {
@@ -359,9 +363,9 @@ extern "C" fn allowed_entry(space: u32, high: u64, low: u64) -> u32 {
     ALLOWED.get(&key).map_or(0, |entry| entry.value.into())
 }
 
-/// Reads or writes the cache for one kind of lookup, `question`, on a frame. If `answer` is [`UNKNOWN`],
-/// returns the cached result, or [`UNKNOWN`] on a miss. Otherwise stores `answer`, unless a map has changed
-/// since the miss.
+/// Reads or writes the cache for one kind of lookup, `question`, on a frame. If `answer` is
+/// [`UNKNOWN`], returns the cached result, or [`UNKNOWN`] on a miss. Otherwise stores `answer`,
+/// unless a map has changed since the miss.
 ///
 /// # Safety
 /// `skb` is the context of the running program.
@@ -379,8 +383,8 @@ unsafe extern "C" fn cached_answer(skb: *mut __sk_buff, question: u32, answer: u
     UNKNOWN
 }
 
-/// Returns the cache key for a frame, or `None` if the result depends on more than its Ethernet header and IP
-/// addresses.
+/// Returns the cache key for a frame, or `None` if the result depends on more than its Ethernet
+/// header and IP addresses.
 #[inline(always)]
 fn cache_key(ctx: &TcContext, question: u32) -> Option<flow_cache::Key> {
     const HOP_LIMIT: usize = ETH_LEN + offset_of!(Ipv6Hdr, hop_limit);

@@ -1,9 +1,9 @@
 //! Answers ARP requests (RFC 826) and IPv6 neighbour solicitations (RFC 4861) of containers on
 //! behalf of the owner of the address, which is on another port or host.
 //!
-//! The requester's kernel should use the MAC address at once, but still verify it with the owner within
-//! seconds. To achieve that, ARP replies are sent to the broadcast address, and neighbour advertisements
-//! don't have the "solicited" flag.
+//! The requester's kernel should use the MAC address at once, but still verify it with the owner
+//! within seconds. To achieve that, ARP replies are sent to the broadcast address, and neighbour
+//! advertisements don't have the "solicited" flag.
 
 use aya_ebpf::programs::TcContext;
 use network_types::arp::ArpHdr;
@@ -93,8 +93,8 @@ fn advertisement(ctx: &TcContext, request: &EthHdr) -> bool {
         return false;
     };
 
-    // Answer only requests with exactly one option, the requester's MAC address. The answer then has the same
-    // length, and can overwrite the request in place.
+    // Answer only requests with exactly one option, the requester's MAC address. The answer then
+    // has the same length, and can overwrite the request in place.
     if request_header.payload_len != LEN {
         return false;
     }

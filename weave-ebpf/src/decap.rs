@@ -11,16 +11,16 @@ use crate::maps::{count, count_received};
 use crate::outer::{Outer, OuterIp};
 use crate::packet::{DROP, NEXT, Size, eth_words, redirect_peer, set_eth_words, start_mut};
 
-/// Flags for `adjust_room`: GSO segments keep their size, and a checksum that was already verified stays
-/// marked as verified.
+/// Flags for `adjust_room`: GSO segments keep their size, and a checksum that was already verified
+/// stays marked as verified.
 pub const FLAGS: u64 = BPF_F_ADJ_ROOM_FIXED_GSO as u64 | BPF_F_ADJ_ROOM_NO_CSUM_RESET as u64;
 
 /// Destination and sender of a VXLAN packet that goes straight into a container.
 #[repr(C)]
 #[derive(Clone, Copy)]
 pub struct Delivery {
-    /// Interface index of the container's port. In the flow cache, 0 means that the packet cannot be delivered
-    /// directly.
+    /// Interface index of the container's port. In the flow cache, 0 means that the packet cannot
+    /// be delivered directly.
     pub port: u32,
     /// Short ID of the neighbour that has sent the packet.
     pub neighbour: u32,
@@ -48,8 +48,9 @@ pub fn deliver<I: OuterIp>(ctx: &TcContext, outer: &Outer<I>, delivery: Delivery
         )
         .is_err()
     {
-        // This fails if the inner and outer IP versions differ (before Linux 6.3), or if the inner packet is
-        // shorter than its header. Leave it to the kernel's VXLAN device to remove the headers then.
+        // This fails if the inner and outer IP versions differ (before Linux 6.3), or if the inner
+        // packet is shorter than its header. Leave it to the kernel's VXLAN device to remove the
+        // headers then.
         count!(to_stack);
         return NEXT;
     }

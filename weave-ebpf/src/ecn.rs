@@ -29,8 +29,8 @@ pub fn class(ctx: &TcContext) -> u8 {
     }
 }
 
-/// Copies the ECN mark of the removed outer header to the inner IP packet. Returns `false` if the frame must be
-/// dropped.
+/// Copies the ECN mark of the removed outer header to the inner IP packet. Returns `false` if the
+/// frame must be dropped.
 ///
 /// This function is not inlined, as few packets need it.
 #[inline(never)]
@@ -43,8 +43,8 @@ pub fn decapsulate(ctx: &TcContext, outer: u8) -> bool {
         return false;
     };
 
-    // Keep the checksum that the network card computed over the whole packet valid. IPv6 needs an explicit update.
-    // In IPv4, the changes to the ECN field and to the header checksum cancel out.
+    // Keep the checksum that the network card computed over the whole packet valid. IPv6 needs an
+    // explicit update. In IPv4, the changes to the ECN field and to the header checksum cancel out.
     if is_ipv6 {
         return ctx
             .store(ETH_LEN, &new, BPF_F_RECOMPUTE_CSUM.into())

@@ -1,8 +1,8 @@
 //! Encapsulates frames for other peers in VXLAN.
 //!
-//! There are two ways to do that. A `Tunnel` contains prepared outer headers, which are written directly in
-//! front of a frame. Alternatively, `set_key` attaches a tunnel key to the frame, and the kernel's VXLAN device
-//! adds the headers.
+//! There are two ways to do that. A `Tunnel` contains prepared outer headers, which are written
+//! directly in front of a frame. Alternatively, `set_key` attaches a tunnel key to the frame, and
+//! the kernel's VXLAN device adds the headers.
 
 use core::mem::MaybeUninit;
 
@@ -41,8 +41,8 @@ const FLAGS: u64 = BPF_F_ADJ_ROOM_FIXED_GSO as u64
 /// segment.
 const FLAGS_FOR_OFFLOAD: u64 = FLAGS | BPF_F_ADJ_ROOM_ENCAP_L2_ETH as u64;
 
-/// Length of `bpf_tunnel_key` without the local address, in bytes. Unlike the full length, every kernel with
-/// the tunnel helpers accepts it.
+/// Length of `bpf_tunnel_key` without the local address, in bytes. Unlike the full length, every
+/// kernel with the tunnel helpers accepts it.
 pub const SHORT_KEY_LEN: u32 = 28;
 
 /// Everything that is needed to send the frames between two MAC addresses in VXLAN.
@@ -82,8 +82,8 @@ pub fn send(ctx: &TcContext, inner: &EthHdr, hop: &NextHop, vni: u32) -> i32 {
     tunnel.send(ctx)
 }
 
-/// Fills in `tunnel` for frames with the Ethernet header `inner`. It writes in place because returning a new
-/// value would need stack space.
+/// Fills in `tunnel` for frames with the Ethernet header `inner`. It writes in place because
+/// returning a new value would need stack space.
 #[inline(always)]
 pub fn prepare(tunnel: &mut Tunnel, inner: &EthHdr, hop: &NextHop, vni: u32) {
     tunnel.mtu = hop.mtu;
@@ -119,9 +119,9 @@ impl Tunnel {
         unsafe { self.headers.as_mut_ptr().cast::<Outer<I>>().write(outer) };
     }
 
-    /// Adds the outer headers to an IP frame and sends it out of the underlay interface. Returns [`NEXT`], with the
-    /// frame unchanged, if the kernel refuses. That happens if the container has encapsulated the frame itself and
-    /// it still needs offloads.
+    /// Adds the outer headers to an IP frame and sends it out of the underlay interface. Returns
+    /// [`NEXT`], with the frame unchanged, if the kernel refuses. That happens if the container has
+    /// encapsulated the frame itself and it still needs offloads.
     #[inline(always)]
     pub fn send(&self, ctx: &TcContext) -> i32 {
         let size = Size::inner(ctx);
@@ -153,8 +153,8 @@ impl Tunnel {
                 flags | I::ENCAP,
             )
         };
-        // Try with the offload flag first. Kernels before 5.13 (commit d01b59c9ae94) don't know `ENCAP_L2_ETH`, and
-        // refuse without changing the frame.
+        // Try with the offload flag first. Kernels before 5.13 (commit d01b59c9ae94) don't know
+        // `ENCAP_L2_ETH`, and refuse without changing the frame.
         grow(FLAGS_FOR_OFFLOAD)
             .or_else(|_| grow(FLAGS))
             .or(Err(NEXT))?;
@@ -171,8 +171,8 @@ impl Tunnel {
             set_word(outer, len - 4, word::<u32, _>(&self.headers, len - 4));
         }
 
-        // The length of a GSO packet may overflow here. That is harmless, because segmentation rewrites it for each
-        // segment.
+        // The length of a GSO packet may overflow here. That is harmless, because segmentation
+        // rewrites it for each segment.
         let udp_len = (size.bytes + (UdpHdr::LEN + VxlanHdr::LEN) as u32) as u16;
         outer.ip.complete(udp_len, hash, class);
         set_word(&mut outer.udp.len, 0, udp_len.to_be());
@@ -189,11 +189,12 @@ impl Tunnel {
     }
 }
 
-/// Returns the hash of the frame's flow. It is computed only if necessary; packets from connected sockets
-/// already have one.
+/// Returns the hash of the frame's flow. It is computed only if necessary; packets from connected
+/// sockets already have one.
 #[inline(always)]
 fn flow_hash(ctx: &TcContext) -> u32 {
-    // SAFETY: the context pointer is valid while the program runs, and the helper needs nothing else.
+    // SAFETY: the context pointer is valid while the program runs, and the helper needs nothing
+    // else.
     unsafe {
         match (*ctx.skb.skb).hash {
             0 => bpf_get_hash_recalc(ctx.skb.skb),
@@ -240,8 +241,8 @@ pub fn set_key(ctx: &TcContext, hop: &NextHop, vni: u32, ttl: u8, fragment: bool
     }
 
     let ipv6 = hop.flags & NextHop::IPV6 != 0;
-    // Initialize every field explicitly. Zeroing the struct would compile to a call of memset, which the verifier
-    // would have to follow for each hop of a flood.
+    // Initialize every field explicitly. Zeroing the struct would compile to a call of memset,
+    // which the verifier would have to follow for each hop of a flood.
     let mut key = bpf_tunnel_key {
         tunnel_id: vni,
         __bindgen_anon_1: bpf_tunnel_key__bindgen_ty_1 {
@@ -266,15 +267,17 @@ pub fn set_key(ctx: &TcContext, hop: &NextHop, vni: u32, ttl: u8, fragment: bool
     let flags = BPF_F_ZERO_CSUM_TX as u64 | df | family;
     let key = core::ptr::from_mut(&mut key);
 
-    // SAFETY: `key` is valid for both lengths. The full length includes the local address, which kernels before
-    // 5.19 (commit 26101f5ab6bd) refuse; with the short one, they choose the address from the route.
+    // SAFETY: `key` is valid for both lengths. The full length includes the local address, which
+    // kernels before 5.19 (commit 26101f5ab6bd) refuse; with the short one, they choose the address
+    // from the route.
     unsafe {
         bpf_skb_set_tunnel_key(ctx.skb.skb, key, size_of::<bpf_tunnel_key>() as u32, flags) == 0
             || bpf_skb_set_tunnel_key(ctx.skb.skb, key, SHORT_KEY_LEN, flags) == 0
     }
 }
 
-/// Converts an address to the format of a tunnel key: IPv4 in host byte order, IPv6 in network byte order.
+/// Converts an address to the format of a tunnel key: IPv4 in host byte order, IPv6 in network byte
+/// order.
 #[inline(always)]
 fn key_address(ip: &Ipv6, ipv6: bool) -> [u32; 4] {
     if ipv6 {

@@ -1,4 +1,6 @@
-//! ESP tunnels that have a *slot*, a number that tells apart tunnels to the same remote address. `ingress` handles their decrypted packets at the xfrm device, and `send_for_sleeve` sends frames from the daemon's sleeve threads into them.
+//! ESP tunnels that have a *slot*, a number that tells apart tunnels to the same remote address.
+//! `ingress` handles their decrypted packets at the xfrm device, and `send_for_sleeve` sends frames
+//! from the daemon's sleeve threads into them.
 
 use aya_ebpf::bindings::{BPF_F_INGRESS, bpf_adj_room_mode, bpf_hdr_start_off};
 use aya_ebpf::helpers::generated::{
@@ -16,7 +18,8 @@ use crate::packet::{
 use crate::underlay::is_valid;
 use crate::{decap, encap};
 
-/// Outer headers of a decrypted packet. The IPsec states always write an IPv4 header, even on an IPv6 underlay.
+/// Outer headers of a decrypted packet. The IPsec states always write an IPv4 header, even on an
+/// IPv6 underlay.
 type Headers = Outer<Ipv4Hdr>;
 
 /// Length of the shortest packet from which the kernel removes the headers, in bytes.
@@ -30,7 +33,8 @@ pub struct Decrypted {
     /// Short ID of the peer whose key has protected the frame.
     pub from: u32,
     pub vni: u32,
-    /// Number of GSO segments. It is saved here because the kernel resets it when the headers are removed.
+    /// Number of GSO segments. It is saved here because the kernel resets it when the headers are
+    /// removed.
     pub packets: u32,
     pub ttl: u8,
     /// Traffic class, with the ECN field.
@@ -52,8 +56,8 @@ impl Decrypted {
         set(4, (u32::from(self.class) << 8) | u32::from(self.ttl));
     }
 
-    /// Reads the metadata from `skb->cb`. Use it only for a frame without a tunnel key: frames from the network
-    /// always have one, so they cannot forge this metadata.
+    /// Reads the metadata from `skb->cb`. Use it only for a frame without a tunnel key: frames from
+    /// the network always have one, so they cannot forge this metadata.
     #[inline(always)]
     pub fn read(ctx: &TcContext) -> Option<Self> {
         // SAFETY: the context pointer is valid while the program runs.
@@ -72,11 +76,11 @@ impl Decrypted {
     }
 }
 
-/// Decapsulates a decrypted packet, and redirects the inner frame to the program of the VXLAN device. Nothing
-/// enters the host's stack here.
+/// Decapsulates a decrypted packet, and redirects the inner frame to the program of the VXLAN
+/// device. Nothing enters the host's stack here.
 ///
-/// The detour makes the kernel parse the frame's protocol again, and forget that the frame was decrypted.
-/// Otherwise the container would drop it for not matching any IPsec policy.
+/// The detour makes the kernel parse the frame's protocol again, and forget that the frame was
+/// decrypted. Otherwise the container would drop it for not matching any IPsec policy.
 #[inline(always)]
 pub fn ingress(ctx: &TcContext) -> i32 {
     let Some(config) = config() else {
@@ -108,7 +112,8 @@ fn normalize(ctx: &TcContext) -> Option<()> {
         return None;
     }
 
-    // The packet still starts with the underlay's link header. If the underlay has none, add room for one.
+    // The packet still starts with the underlay's link header. If the underlay has none, add room
+    // for one.
     match ctx.len().wrapping_sub(u16::from_be(ip_len).into()) as usize {
         ETH_LEN => {}
         // SAFETY: the verifier checks the arguments of this BPF helper.
@@ -124,8 +129,8 @@ fn normalize(ctx: &TcContext) -> Option<()> {
     (ctx.len() >= MIN_LEN || unsafe { bpf_skb_change_tail(skb, MIN_LEN, 0) } == 0).then_some(())
 }
 
-/// Removes the outer headers, and saves their relevant fields as a [`Decrypted`]. The UDP ports aren't checked,
-/// because a tunnel carries nothing but VXLAN.
+/// Removes the outer headers, and saves their relevant fields as a [`Decrypted`]. The UDP ports
+/// aren't checked, because a tunnel carries nothing but VXLAN.
 #[inline(always)]
 fn decapsulate(ctx: &TcContext) -> Option<()> {
     let outer = start_mut::<Headers>(ctx)?;

@@ -11,8 +11,8 @@ use crate::outer::TTL;
 use crate::packet::{ETH_LEN, priority, set_priority, set_tc_index, tc_index, vni};
 use crate::{allowed, multicast, sleeve};
 
-/// Value of `from` that skips the check against the spanning tree, for a flood that begins on this host or that
-/// userspace has already checked.
+/// Value of `from` that skips the check against the spanning tree, for a flood that begins on this
+/// host or that userspace has already checked.
 pub const CHECKED: u32 = 0;
 
 /// Sends the copies of a flood that begins on this host. The caller must drop the frame.
@@ -25,8 +25,8 @@ pub fn start(ctx: &TcContext, config: &Config) {
     }
 
     set_tc_index(ctx, ROUTED);
-    // Send directly to the owner of the requested address, so that it gets the request even while no daemon runs.
-    // Userspace sends all other copies.
+    // Send directly to the owner of the requested address, so that it gets the request even while
+    // no daemon runs. Userspace sends all other copies.
     if owner != allowed::NOBODY {
         // SAFETY: the pointer passed is the context of the running program.
         unsafe { flood_copy(ctx.skb.skb, owner, origin, TTL.into()) };
@@ -34,13 +34,13 @@ pub fn start(ctx: &TcContext, config: &Config) {
     copy_to_sleeve(ctx, None, origin);
 }
 
-/// Sends a copy of the frame to each next hop in the spanning tree of `origin`, provided that `from` is this
-/// host's parent in that tree. Floods from any other neighbour are ignored, because they could loop (wire.md
-/// 12.13).
+/// Sends a copy of the frame to each next hop in the spanning tree of `origin`, provided that
+/// `from` is this host's parent in that tree. Floods from any other neighbour are ignored, because
+/// they could loop (wire.md 12.13).
 #[inline(always)]
 pub fn send_copies(ctx: &TcContext, origin: u32, from: u32, ttl: u8) {
-    // SAFETY: the entry's memory stays valid; see `maps::mac`. If it changes meanwhile, at worst a copy is missing
-    // or superfluous.
+    // SAFETY: the entry's memory stays valid; see `maps::mac`. If it changes meanwhile, at worst a
+    // copy is missing or superfluous.
     let Some(hops) = (unsafe { FLOODS.get(origin) }) else {
         return;
     };
@@ -99,8 +99,8 @@ pub unsafe extern "C" fn flood_copy(
         count!(&ctx, drop_no_route);
         return 0;
     };
-    // This neighbour has just switched to sleeve. Skip it, because userspace gets a single copy for all neighbours
-    // on sleeve.
+    // This neighbour has just switched to sleeve. Skip it, because userspace gets a single copy for
+    // all neighbours on sleeve.
     if hop.flags & NextHop::SLEEVE != 0 {
         return 0;
     }

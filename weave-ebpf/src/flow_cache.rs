@@ -1,5 +1,5 @@
-//! Flow cache, which stores the results of all lookups for a pair of containers, so that most frames need no
-//! hash map lookup.
+//! Flow cache, which stores the results of all lookups for a pair of containers, so that most
+//! frames need no hash map lookup.
 //!
 //! Each CPU has its own arrays, in which a hash of the headers selects one slot. A slot is valid
 //! only for the current value of `GENERATION`, which the daemon and `learn.rs` replace after each
@@ -112,8 +112,8 @@ pub fn entry<V>(cache: &PerCpuArray<Slot<V>, SLOTS>, key: Key) -> Option<Entry<V
 #[inline(always)]
 pub fn invalidate() {
     if let Some(generation) = GENERATION.get_ptr_mut(0) {
-        // SAFETY: the pointer refers to an aligned integer in the map. The new generation is the current time because
-        // concurrent increments of a counter could write an old value again.
+        // SAFETY: the pointer refers to an aligned integer in the map. The new generation is the
+        // current time because concurrent increments of a counter could write an old value again.
         unsafe { generation.write_volatile(bpf_ktime_get_ns()) };
     }
 }

@@ -1,5 +1,5 @@
-//! Gateways of named networks. On each host, Docker's bridge for a network is the gateway for that host's
-//! containers.
+//! Gateways of named networks. On each host, Docker's bridge for a network is the gateway for that
+//! host's containers.
 //!
 //! The containers' ports are on the weave bridge, so these programs carry frames between them and
 //! the gateway:
@@ -11,8 +11,8 @@
 //!   +-->  weave bridge  <-->  link  <---------------+   floods, and frames that wait in a queue
 //! ```
 //!
-//! No frame is switched by Docker's bridge itself. An interface that Docker has attached to it can reach neither
-//! the host nor the network until the daemon has moved it to the weave bridge.
+//! No frame is switched by Docker's bridge itself. An interface that Docker has attached to it can
+//! reach neither the host nor the network until the daemon has moved it to the weave bridge.
 
 use aya_ebpf::bindings::BPF_F_INGRESS;
 use aya_ebpf::helpers::generated::bpf_redirect;
@@ -31,8 +31,9 @@ use crate::{networks, resolve};
 
 /// Offset of the first byte of the source MAC address.
 const SOURCE: usize = core::mem::offset_of!(EthHdr, src_addr);
-/// Group bit of the source MAC address, which `to_host` sets to mark a frame as checked for [`gate`]. A container
-/// cannot forge it, because a bridge drops frames with a group address as their source.
+/// Group bit of the source MAC address, which `to_host` sets to mark a frame as checked for
+/// [`gate`]. A container cannot forge it, because a bridge drops frames with a group address as
+/// their source.
 const VOUCHED: u8 = 1;
 
 /// Sends a container's frame straight to its gateway. Returns `None` if the frame is for anybody
@@ -54,8 +55,8 @@ pub fn from_port(ctx: &TcContext, eth: &EthHdr) -> Option<i32> {
     })
 }
 
-/// Handles a frame that the weave bridge sends to the link to a gateway. That link is an isolated bridge port, so
-/// the frame must have come from this host.
+/// Handles a frame that the weave bridge sends to the link to a gateway. That link is an isolated
+/// bridge port, so the frame must have come from this host.
 #[inline(always)]
 pub fn from_weave_bridge(ctx: &TcContext) -> i32 {
     match (eth(ctx), of_frame(ctx)) {
@@ -83,13 +84,14 @@ pub fn from_host(ctx: &TcContext) -> i32 {
         return refuse();
     }
 
-    // Trust packets that this host has sent itself. Only those still have a socket, because routing detaches it from
-    // forwarded packets.
+    // Trust packets that this host has sent itself. Only those still have a socket, because routing
+    // detaches it from forwarded packets.
     if ingress_ifindex(ctx) == 0 && has_socket(ctx) {
         set_priority(ctx, mark::TRUSTED);
     } else if priority(ctx) != mark::ANSWER && networks::is_from_container(ctx) {
-        // Drop packets from outside that have a container's source address, because network policy identifies
-        // containers by address. The exception is a reply that the host has given the address of an imported service.
+        // Drop packets from outside that have a container's source address, because network policy
+        // identifies containers by address. The exception is a reply that the host has given the
+        // address of an imported service.
         count!(ctx, drop_spoofed_ip);
         return DROP;
     }
@@ -125,8 +127,8 @@ fn receive_at(ifindex: u32) -> i32 {
     unsafe { bpf_redirect(ifindex, BPF_F_INGRESS.into()) as i32 }
 }
 
-/// Drops a frame without counting it as a fault. Such frames are normal: each gateway link receives the floods
-/// of all networks, and kernels send some frames on their own.
+/// Drops a frame without counting it as a fault. Such frames are normal: each gateway link receives
+/// the floods of all networks, and kernels send some frames on their own.
 #[inline(always)]
 fn refuse() -> i32 {
     count!(network_filtered);

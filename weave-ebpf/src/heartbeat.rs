@@ -1,7 +1,8 @@
 //! Sends and receives the heartbeats that validate a path between hosts (wire.md 8.6).
 //!
-//! To be a realistic test, heartbeats leave through the same code as containers' frames. They count only once
-//! they have reached the receiver's VXLAN device, which is the longest route that a frame can take.
+//! To be a realistic test, heartbeats leave through the same code as containers' frames. They count
+//! only once they have reached the receiver's VXLAN device, which is the longest route that a frame
+//! can take.
 
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
@@ -15,12 +16,12 @@ use crate::packet::{DROP, ETH_LEN, NEXT, OK, store_at, vni};
 /// Source address that a heartbeat may get on its way to the receiver's VXLAN device.
 pub const SOURCE: [u8; 6] = [2, 0, 0, 0, 0, 0];
 
-/// Sends a heartbeat that the daemon has written to the VXLAN device. Containers cannot forge one, because ports
-/// and the bridge drop frames with a zero source address.
+/// Sends a heartbeat that the daemon has written to the VXLAN device. Containers cannot forge one,
+/// because ports and the bridge drop frames with a zero source address.
 ///
-/// The frame itself contains the next hop to test, because a path must be validated before it is added to the map.
-/// Once the path is in use ([`NextHop::USABLE`]), the map's entry is tested instead, unless that entry still
-/// refers to another tunnel.
+/// The frame itself contains the next hop to test, because a path must be validated before it is
+/// added to the map. Once the path is in use ([`NextHop::USABLE`]), the map's entry is tested
+/// instead, unless that entry still refers to another tunnel.
 #[inline(never)]
 pub fn send(ctx: &TcContext, eth: &EthHdr) -> i32 {
     let (Some(config), Ok(mut hop), Ok(kind)) = (

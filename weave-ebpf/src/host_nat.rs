@@ -1,11 +1,11 @@
-//! Decides whether a frame may bypass the bridge, on a host that applies NAT to connections between containers, as
-//! kube-proxy does for Services.
+//! Decides whether a frame may bypass the bridge, on a host that applies NAT to connections between
+//! containers, as kube-proxy does for Services.
 //!
-//! Connection tracking must see every flow. It translates replies back, and changes the source port of a flow that
-//! would otherwise collide with a translated one. So the first and last packets of each flow cross the bridge. Once
-//! the firewall has marked a packet as tracked and untranslated, its flow gets permission to bypass the bridge for
-//! a few seconds. The first packet after that crosses the bridge again, which renews both the conntrack entry and
-//! the permission.
+//! Connection tracking must see every flow. It translates replies back, and changes the source port
+//! of a flow that would otherwise collide with a translated one. So the first and last packets of
+//! each flow cross the bridge. Once the firewall has marked a packet as tracked and untranslated,
+//! its flow gets permission to bypass the bridge for a few seconds. The first packet after that
+//! crosses the bridge again, which renews both the conntrack entry and the permission.
 
 use aya_ebpf::Global;
 use aya_ebpf::bindings::__sk_buff;
@@ -23,19 +23,20 @@ const TCP_FLAGS: usize = 13;
 const FIN_SYN_RST: u8 = 0x07;
 /// Bits of the second word of an IPv4 header that mark a fragment: "more fragments" and the offset.
 const FRAGMENT: u32 = 0x3fff;
-/// Lifetime of a bypass permission in kernel ticks, which is 2 to 20 s. It must be below the 30 s for which
-/// connection tracking remembers a UDP flow.
+/// Lifetime of a bypass permission in kernel ticks, which is 2 to 20 s. It must be below the 30 s
+/// for which connection tracking remembers a UDP flow.
 const LIFETIME: u32 = 2048;
 const SLOT_BITS: u32 = 16;
 
-/// Zero on a host without such NAT, where the verifier then removes this code. Otherwise it is the secret seed of
-/// the flow hash, so that a container cannot target the slot of another container's flow.
+/// Zero on a host without such NAT, where the verifier then removes this code. Otherwise it is the
+/// secret seed of the flow hash, so that a container cannot target the slot of another container's
+/// flow.
 #[unsafe(no_mangle)]
 static HOST_NAT: Global<u32> = Global::new(0);
 
-/// Flows that may bypass the bridge, indexed by their hash. The upper half of a value contains further bits of the
-/// hash, and the lower half the tick at which permission was granted. A flow whose slot is occupied stays on the
-/// bridge.
+/// Flows that may bypass the bridge, indexed by their hash. The upper half of a value contains
+/// further bits of the hash, and the lower half the tick at which permission was granted. A flow
+/// whose slot is occupied stays on the bridge.
 #[btf_map]
 pub static BYPASS_FLOWS: Array<u64, { 1 << SLOT_BITS }> = Array::new();
 
@@ -52,8 +53,8 @@ pub fn may_skip_bridge(ctx: &TcContext, start: u32) -> bool {
     !is_on() || unsafe { bypass_flow(ctx.skb.skb, start, 0) } != 0
 }
 
-/// Grants bypass permission to the flow of a frame that leaves the bridge, if its `skb->priority` shows that the
-/// firewall has marked it as tracked.
+/// Grants bypass permission to the flow of a frame that leaves the bridge, if its `skb->priority`
+/// shows that the firewall has marked it as tracked.
 #[inline(always)]
 pub fn observe(ctx: &TcContext, priority: u32) {
     if is_on() && priority == mark::TRACKED {
@@ -103,9 +104,9 @@ fn skips_bridge(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
 
     let ports: u32 = ctx.load(at).ok()?;
     let is_border = match protocol {
-        // The first byte is the ICMPv6 type. Only errors (below 128) need the bridge, because they may quote a
-        // translated packet. ICMP for IPv4 always takes the bridge, because Weave Net's policies filter it there until
-        // weave enforces its own.
+        // The first byte is the ICMPv6 type. Only errors (below 128) need the bridge, because they
+        // may quote a translated packet. ICMP for IPv4 always takes the bridge, because Weave Net's
+        // policies filter it there until weave enforces its own.
         ICMPV6 => return Some(ports as u8 >= 128),
         TCP => ctx.load::<u8>(at + TCP_FLAGS).ok()? & FIN_SYN_RST != 0,
         UDP => false,
@@ -120,8 +121,8 @@ fn skips_bridge(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
     );
     let slot = BYPASS_FLOWS.get_ptr_mut(hash as u32 & ((1 << SLOT_BITS) - 1))?;
 
-    // SAFETY: the helper has no preconditions. `slot` points to an aligned integer in the map, which all CPUs read
-    // and write atomically.
+    // SAFETY: the helper has no preconditions. `slot` points to an aligned integer in the map,
+    // which all CPUs read and write atomically.
     unsafe {
         let now = bpf_jiffies64() as u32;
         let found = slot.read_volatile();

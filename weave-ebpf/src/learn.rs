@@ -1,5 +1,5 @@
-//! Learns at which port or peer each MAC address is (wire.md 6.9). When an address moves, its new location takes
-//! effect immediately (wire.md 12.8).
+//! Learns at which port or peer each MAC address is (wire.md 6.9). When an address moves, its new
+//! location takes effect immediately (wire.md 12.8).
 
 use aya_ebpf::programs::TcContext;
 use weave_common::allowed::MacAuthority;
@@ -32,8 +32,8 @@ pub fn local(config: &Config, address: [u8; 6], ifindex: u32) -> bool {
             if !is_stale(config, known) {
                 return known.flags & MacEntry::LIMITED != 0;
             }
-            // Frames from ports also pass through the bridge, where `ifindex` is 0. Keep the known port when refreshing the
-            // entry.
+            // Frames from ports also pass through the bridge, where `ifindex` is 0. Keep the known
+            // port when refreshing the entry.
             port = known.ifindex;
         }
         Some(_) => count!(moved),
@@ -54,7 +54,8 @@ pub fn local(config: &Config, address: [u8; 6], ifindex: u32) -> bool {
 
 /// Learns that `address` is at peer `src`. Returns `false` and counts a drop if the address is
 /// invalid, if there is no such peer, or if the address belongs to a container on this host.
-/// `authority` decides whether the frame may take over an address that is known at another location.
+/// `authority` decides whether the frame may take over an address that is known at another
+/// location.
 #[inline(always)]
 pub fn remote(
     ctx: &TcContext,
@@ -77,8 +78,8 @@ pub fn remote(
         && known.flags & MacEntry::LOCAL == 0
         && u32::from(known.peer) == src
     {
-        // There is no need to check that the peer exists. It did when the address was learnt, and deleting a peer
-        // deletes its addresses.
+        // There is no need to check that the peer exists. It did when the address was learnt, and
+        // deleting a peer deletes its addresses.
         flags |= known.flags;
         if flags == known.flags && !is_stale(config, known) {
             return true;
@@ -111,8 +112,9 @@ pub fn remote(
     true
 }
 
-/// Returns whether `address` belongs to this host, so that a peer must not take it over. The address is certain to
-/// belong to a local container only if that container's port has source validation.
+/// Returns whether `address` belongs to this host, so that a peer must not take it over. The
+/// address is certain to belong to a local container only if that container's port has source
+/// validation.
 #[inline(always)]
 fn stays_local(
     config: &Config,

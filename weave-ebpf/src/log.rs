@@ -155,12 +155,12 @@ fn may_log(counter: u32) -> bool {
 /// because the verifier would otherwise have to follow a loop for each byte.
 const REASON_LEN: usize = 120;
 
-/// Size of the table of descriptions. It is padded to a power of two so that a mask can keep an index in bounds,
-/// because the verifier does not always recognise a comparison as a bounds check.
+/// Size of the table of descriptions. It is padded to a power of two so that a mask can keep an
+/// index in bounds, because the verifier does not always recognise a comparison as a bounds check.
 const REASONS_LEN: usize = Counters::NAMES.len().next_power_of_two();
 
-/// Descriptions of the counters, as fixed-size byte arrays. `&str` would need pointers, which constants in BPF
-/// programs cannot contain.
+/// Descriptions of the counters, as fixed-size byte arrays. `&str` would need pointers, which
+/// constants in BPF programs cannot contain.
 static REASONS: [[u8; REASON_LEN]; REASONS_LEN] = {
     let mut reasons = [[b' '; REASON_LEN]; REASONS_LEN];
     let mut i = 0;

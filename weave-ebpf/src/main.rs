@@ -156,8 +156,8 @@ pub fn weave_count_in(ctx: TcContext) -> i32 {
     packet::NEXT
 }
 
-/// Counts a frame, unless network policies exist. In that case the policy filter counts it, together with its
-/// verdict.
+/// Counts a frame, unless network policies exist. In that case the policy filter counts it,
+/// together with its verdict.
 #[inline(always)]
 fn count_unless_filtered(ctx: &TcContext, direction: Direction) {
     if !policy::is_enabled() {

@@ -1,7 +1,7 @@
 //! The BPF maps that the forwarding programs share, and helpers that access them.
 //!
-//! The daemon fills most maps from its forwarding tables. The programs themselves learn the entries of `MACS`, and
-//! write the counters and events that the daemon reads.
+//! The daemon fills most maps from its forwarding tables. The programs themselves learn the entries
+//! of `MACS`, and write the counters and events that the daemon reads.
 
 use aya_ebpf::btf_maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, RingBuf};
 use aya_ebpf::macros::btf_map;
@@ -51,7 +51,8 @@ pub static PEERS: HashMap<u32, NextHop, { MAX_PEERS as usize }> = HashMap::new()
 #[btf_map]
 pub static FLOODS: HashMap<u32, FloodHops, { MAX_PEERS as usize }> = HashMap::new();
 
-/// Set of the multicast groups that have listeners behind each port and neighbour. The values are always 1.
+/// Set of the multicast groups that have listeners behind each port and neighbour. The values are
+/// always 1.
 #[btf_map]
 pub static LISTENERS: HashMap<GroupListenerKey, u32, { MAX_LISTENERS as usize }, ON_DEMAND> =
     HashMap::new();
@@ -104,8 +105,8 @@ pub static ALLOWED: LpmTrie<allowed::AllowedKey, allowed::AllowedEntry, { MAX_PR
 pub static UNALLOWED: HashMap<u32, RefusedFrame, { MAX_PEERS as usize }, ON_DEMAND> =
     HashMap::new();
 
-/// Owner of each known IP address of the overlay. When the map is full, the kernel evicts the least recently used
-/// entries.
+/// Owner of each known IP address of the overlay. When the map is full, the kernel evicts the least
+/// recently used entries.
 #[btf_map]
 pub static OWNERS: LruHashMap<Ipv6, AddressOwnerEntry, SET_BY_LOADER> = LruHashMap::new();
 
@@ -225,8 +226,8 @@ pub fn count_sent(via: u32, size: Size) {
     }
 
     if let Some(flag) = TRAFFIC.get_ptr_mut(via) {
-        // SAFETY: the pointer refers to an aligned integer in the map. If two CPUs race, the daemon merely gets the
-        // event twice.
+        // SAFETY: the pointer refers to an aligned integer in the map. If two CPUs race, the daemon
+        // merely gets the event twice.
         unsafe {
             if *flag == 0 && EVENTS.output(Heartbeat::traffic(via), 0).is_ok() {
                 *flag = 1;

@@ -1,4 +1,5 @@
-//! Withholds multicast frames from ports and neighbours that have no listener for the group (wire.md 6.12).
+//! Withholds multicast frames from ports and neighbours that have no listener for the group
+//! (wire.md 6.12).
 
 use aya_ebpf::helpers::bpf_ktime_get_ns;
 use aya_ebpf::helpers::generated::bpf_skb_load_bytes;
@@ -21,8 +22,9 @@ pub fn egress(ctx: &TcContext) -> i32 {
 
     let group = GroupListenerKey::COMPLETE;
     let behind = GroupListenerKey::PORT | u64::from(ifindex(ctx));
-    // Withhold old-style membership reports from containers, where they would suppress the container's own report.
-    // Multicast routers still get them, and are recognised by their port having no list of groups.
+    // Withhold old-style membership reports from containers, where they would suppress the
+    // container's own report. Multicast routers still get them, and are recognised by their port
+    // having no list of groups.
     let suppresses = || {
         is_old_report(ctx) == Some(true)
             && LISTENERS
@@ -36,8 +38,8 @@ pub fn egress(ctx: &TcContext) -> i32 {
     NEXT
 }
 
-/// Returns whether the frame is an IGMPv1, IGMPv2 or MLDv1 report. A new listener that hears such a report
-/// suppresses its own (RFC 2236 section 3), so the daemon would not learn of that listener.
+/// Returns whether the frame is an IGMPv1, IGMPv2 or MLDv1 report. A new listener that hears such a
+/// report suppresses its own (RFC 2236 section 3), so the daemon would not learn of that listener.
 #[inline(always)]
 fn is_old_report(ctx: &TcContext) -> Option<bool> {
     let byte = |at: usize| ctx.load::<u8>(ETH_LEN + at).ok();
@@ -50,8 +52,8 @@ fn is_old_report(ctx: &TcContext) -> Option<bool> {
     })
 }
 
-/// Returns whether the frame is for a multicast group that is known to have no listener behind the port or
-/// neighbour `behind`. If so, counts the frame.
+/// Returns whether the frame is for a multicast group that is known to have no listener behind the
+/// port or neighbour `behind`. If so, counts the frame.
 ///
 /// This function is not inlined, to save stack space.
 #[inline(never)]

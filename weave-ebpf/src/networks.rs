@@ -11,8 +11,8 @@
 //! | one in a network, one outside the allocation range | that network; nobody's if it is internal, unless the other address is confined to the link |
 //! | both outside the range, or none | the default network |
 //!
-//! A frame with a gateway's IP address as its source also belongs to no network, unless it has the gateway's MAC
-//! address too. No container or peer can send from that MAC address (`learn.rs`).
+//! A frame with a gateway's IP address as its source also belongs to no network, unless it has the
+//! gateway's MAC address too. No container or peer can send from that MAC address (`learn.rs`).
 
 use core::mem::offset_of;
 
@@ -38,7 +38,8 @@ use crate::spoof_ipv6::{HOP_BY_HOP, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITAT
 
 /// Pseudo-network of addresses outside the allocation range.
 const OUTSIDE: NetworkId = NOBODY - 1;
-/// Pseudo-network of addresses that never leave the link: multicast, broadcast, link-local and unspecified.
+/// Pseudo-network of addresses that never leave the link: multicast, broadcast, link-local and
+/// unspecified.
 const ON_LINK: NetworkId = NOBODY - 2;
 
 /// Offset of the next header's type in an untagged IPv6 frame, in bytes.
@@ -58,7 +59,8 @@ pub fn of_frame(ctx: &TcContext) -> NetworkId {
     unsafe { frame_network(ctx.skb.skb, 0) }
 }
 
-/// Returns whether the frame is addressed to a gateway's IP address, or is an ARP or neighbour request for one.
+/// Returns whether the frame is addressed to a gateway's IP address, or is an ARP or neighbour
+/// request for one.
 #[inline(always)]
 pub fn is_to_gateway(ctx: &TcContext) -> bool {
     // SAFETY: the pointer passed is the context of the running program.
@@ -107,8 +109,8 @@ pub fn admits(ctx: &TcContext, start: u32, port: u32) -> bool {
     unsafe { has_member(frame_network(ctx.skb.skb, start), port) != 0 }
 }
 
-/// Returns whether the container behind `port` may receive the frame. A refusal is counted separately from drops,
-/// because every flood causes some.
+/// Returns whether the container behind `port` may receive the frame. A refusal is counted
+/// separately from drops, because every flood causes some.
 #[inline(always)]
 pub fn may_receive(ctx: &TcContext, port: u32) -> bool {
     let is_admitted = admits(ctx, 0, port);
@@ -132,12 +134,13 @@ pub fn refuse(ctx: &TcContext, config: &Config, eth: &EthHdr) -> i32 {
         return DROP;
     }
 
-    // Don't count multicast as a fault, because kernels send such frames on their own, for example router
-    // solicitations.
+    // Don't count multicast as a fault, because kernels send such frames on their own, for example
+    // router solicitations.
     count!(network_filtered);
 
-    // MLD reports use no address of the network, but the daemon's socket on the bridge must still see them. Redirect
-    // them there with a zero destination MAC address, so that they get no further than that socket.
+    // MLD reports use no address of the network, but the daemon's socket on the bridge must still
+    // see them. Redirect them there with a zero destination MAC address, so that they get no
+    // further than that socket.
     let is_report = eth.ether_type == ETH_P_IPV6 && ctx.load(IPV6_NEXT) == Ok(HOP_BY_HOP);
     if is_report && store(ctx, &[0u8; 6]) {
         // SAFETY: the verifier checks the arguments of this BPF helper.
@@ -147,8 +150,8 @@ pub fn refuse(ctx: &TcContext, config: &Config, eth: &EthHdr) -> i32 {
     DROP
 }
 
-// The `no_mangle` functions below are global BPF functions, which the verifier checks once instead of at every
-// call.
+// The `no_mangle` functions below are global BPF functions, which the verifier checks once instead
+// of at every call.
 
 /// Returns 1 if the port is on the network.
 #[unsafe(no_mangle)]
@@ -218,13 +221,13 @@ fn read_ends(ctx: &TcContext, start: usize) -> Option<Ends> {
     let [source, destination] = match protocol {
         ETH_P_IP => [offset_of!(Ipv4Hdr, src_addr), offset_of!(Ipv4Hdr, dst_addr)],
         ETH_P_ARP => [offset_of!(ArpHdr, spa), offset_of!(ArpHdr, tpa)],
-        // For a multicast solicitation, use its target address as the destination. The host solicits from its
-        // link-local address, so the IP header alone wouldn't identify a network.
+        // For a multicast solicitation, use its target address as the destination. The host
+        // solicits from its link-local address, so the IP header alone wouldn't identify a network.
         ETH_P_IPV6 if at == ETH_LEN && is_group_solicitation(ctx) => {
             [offset_of!(Ipv6Hdr, src_addr), Ipv6Hdr::LEN + Icmpv6Hdr::LEN]
         }
-        // An advertisement claims its target address regardless of its source, so treat a gateway's address in the
-        // target as the source.
+        // An advertisement claims its target address regardless of its source, so treat a gateway's
+        // address in the target as the source.
         ETH_P_IPV6 if advertises_gateway(ctx, at) => {
             [Ipv6Hdr::LEN + Icmpv6Hdr::LEN, offset_of!(Ipv6Hdr, dst_addr)]
         }

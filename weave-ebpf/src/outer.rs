@@ -1,7 +1,8 @@
 //! Outer headers of the VXLAN packets between hosts.
 //!
-//! `Outer` is the complete header stack, and `OuterIp` abstracts over its IPv4 or IPv6 header. Functions that handle
-//! the headers are compiled for both families, so that the IP version is tested only once per packet.
+//! `Outer` is the complete header stack, and `OuterIp` abstracts over its IPv4 or IPv6 header.
+//! Functions that handle the headers are compiled for both families, so that the IP version is
+//! tested only once per packet.
 
 use aya_ebpf::bindings::{
     BPF_F_ADJ_ROOM_DECAP_L3_IPV4, BPF_F_ADJ_ROOM_DECAP_L3_IPV6, BPF_F_ADJ_ROOM_ENCAP_L3_IPV4,
@@ -50,10 +51,11 @@ pub trait OuterIp: Copy + 'static {
     /// Flag of `adjust_room` that removes this header from a packet of the other family.
     const DECAP_OTHER: u64;
 
-    /// Returns a template header for packets to a next hop. [`OuterIp::complete`] fills in the per-packet fields.
+    /// Returns a template header for packets to a next hop. [`OuterIp::complete`] fills in the
+    /// per-packet fields.
     fn new(hop: &NextHop) -> Self;
-    /// Fills in the per-packet fields of a template header. `udp_len` is the length of the IP payload, `hash` the hash
-    /// of the inner flow, and `class` the traffic class.
+    /// Fills in the per-packet fields of a template header. `udp_len` is the length of the IP
+    /// payload, `hash` the hash of the inner flow, and `class` the traffic class.
     fn complete(&mut self, udp_len: u16, hash: u32, class: u8);
     /// Returns the header with which a relay passes the packet on.
     fn relayed(&self, hop: &NextHop) -> Self;
@@ -201,8 +203,8 @@ impl OuterIp for Ipv6Hdr {
     }
 }
 
-/// Returns whether a packet with this outer header may be sent directly to the next hop, bypassing the host's stack
-/// and IPsec.
+/// Returns whether a packet with this outer header may be sent directly to the next hop, bypassing
+/// the host's stack and IPsec.
 #[inline(always)]
 pub fn can_relay_directly<I: OuterIp>(hop: &NextHop) -> bool {
     let family = if I::ETHER_TYPE == ETH_P_IPV6 {

@@ -135,8 +135,9 @@ pub fn header_at<T>(data: usize, data_end: usize, offset: usize) -> Option<&'sta
     Some(unsafe { &*(start as *const T) })
 }
 
-/// Returns a mutable reference to the start of the packet, if `T` fits in its linear part. This is faster than
-/// calling [`store`], but using it makes the kernel unshare every cloned packet before it runs the program.
+/// Returns a mutable reference to the start of the packet, if `T` fits in its linear part. This is
+/// faster than calling [`store`], but using it makes the kernel unshare every cloned packet before
+/// it runs the program.
 #[inline(always)]
 pub fn start_mut<T>(ctx: &TcContext) -> Option<&'static mut T> {
     let data = ctx.data();
@@ -159,8 +160,8 @@ pub fn eth(ctx: &TcContext) -> Option<EthHdr> {
     read(ctx, 0)
 }
 
-/// Reads an integer at any `offset` into packet headers with a single instruction. `read_unaligned` would need
-/// three instructions per byte.
+/// Reads an integer at any `offset` into packet headers with a single instruction. `read_unaligned`
+/// would need three instructions per byte.
 #[inline(always)]
 pub fn word<W: Pod, H>(headers: &H, offset: usize) -> W {
     // SAFETY: the verifier refuses the program if the access is out of bounds, or misaligned on a
@@ -216,7 +217,8 @@ pub fn ifindex(ctx: &TcContext) -> u32 {
     unsafe { (*ctx.skb.skb).ifindex }
 }
 
-/// Returns the index of the interface at which the packet arrived, or 0 if this host created or reassembled it.
+/// Returns the index of the interface at which the packet arrived, or 0 if this host created or
+/// reassembled it.
 #[inline(always)]
 pub fn ingress_ifindex(ctx: &TcContext) -> u32 {
     // SAFETY: the context pointer is valid while the program runs.
@@ -249,8 +251,8 @@ pub fn tc_index(ctx: &TcContext) -> u32 {
     unsafe { (*ctx.skb.skb).tc_index }
 }
 
-/// Sets `skb->tc_index`, which tells the egress programs that a frame needs no further processing. Copies of the
-/// frame inherit the value.
+/// Sets `skb->tc_index`, which tells the egress programs that a frame needs no further processing.
+/// Copies of the frame inherit the value.
 #[inline(always)]
 pub fn set_tc_index(ctx: &TcContext, mark: u16) {
     // SAFETY: writes a field of the context that tc programs may write.
@@ -338,8 +340,9 @@ pub fn redirect_peer(ctx: &TcContext, ifindex: u32) -> i32 {
         return DROP;
     }
 
-    // SAFETY: the helpers need only a valid context. The type is set to PACKET_HOST (0) because the container's
-    // stack would otherwise drop a frame whose destination isn't the veth's MAC address.
+    // SAFETY: the helpers need only a valid context. The type is set to PACKET_HOST (0) because the
+    // container's stack would otherwise drop a frame whose destination isn't the veth's MAC
+    // address.
     unsafe {
         if (*ctx.skb.skb).pkt_type != 0 {
             bpf_skb_change_type(ctx.skb.skb, 0);

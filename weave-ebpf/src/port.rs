@@ -12,8 +12,8 @@ use crate::{
     allowed, answer, gateway, host_nat, learn, networks, policy, resolve, spoof, substitute,
 };
 
-/// Handles a frame that a container sends, and returns its verdict. `cleared` lists the ports that the caller has
-/// already found to be on the frame's network.
+/// Handles a frame that a container sends, and returns its verdict. `cleared` lists the ports that
+/// the caller has already found to be on the frame's network.
 #[inline(always)]
 pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
     substitute::apply(ctx);
@@ -39,8 +39,8 @@ pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
         return networks::refuse(ctx, config, &eth);
     }
 
-    // Without a VXLAN device, leave the frame to the bridge, which forwards it to Open vSwitch or sleeve. Return `NEXT`
-    // so that the filters for network policy and bandwidth limits still run.
+    // Without a VXLAN device, leave the frame to the bridge, which forwards it to Open vSwitch or
+    // sleeve. Return `NEXT` so that the filters for network policy and bandwidth limits still run.
     if config.vxlan_ifindex == 0 {
         return NEXT;
     }

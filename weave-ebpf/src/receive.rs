@@ -1,4 +1,5 @@
-//! Receives frames from other peers, over VXLAN or sleeve: checks the sender, and delivers the frame on this host.
+//! Receives frames from other peers, over VXLAN or sleeve: checks the sender, and delivers the
+//! frame on this host.
 
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
@@ -43,7 +44,8 @@ pub fn sender(
     is_protected(ctx, sender).then_some(sender)
 }
 
-/// Returns false, and counts a drop, if the connection requires encryption but the packet wasn't decrypted by IPsec.
+/// Returns false, and counts a drop, if the connection requires encryption but the packet wasn't
+/// decrypted by IPsec.
 #[inline(always)]
 pub fn is_protected(ctx: &TcContext, sender: &VxlanSender) -> bool {
     let protected = sender.mark & !mark(ctx) == 0;
@@ -87,8 +89,8 @@ pub fn deliver(
             return DROP;
         }
         Some(_) if resolve::is_message(ctx, eth, 0) => resolve::learn_owner(ctx, eth),
-        // Drop a refused unicast frame now. A refused flood is still relayed, because the hosts behind this one check it
-        // themselves.
+        // Drop a refused unicast frame now. A refused flood is still relayed, because the hosts
+        // behind this one check it themselves.
         None if !is_for_group => return DROP,
         _ => {}
     }

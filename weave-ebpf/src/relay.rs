@@ -25,8 +25,8 @@ pub fn next_hop(
         return None;
     };
 
-    // Never send a packet back to where it came from. Peers with different views of the topology could otherwise bounce
-    // it back and forth (wire.md 12.13).
+    // Never send a packet back to where it came from. Peers with different views of the topology
+    // could otherwise bounce it back and forth (wire.md 12.13).
     if leads_back(hop, from, ip) {
         count!(ctx, drop_returning);
         return None;
@@ -87,8 +87,8 @@ pub fn is_vxlan_port(config: &Config, port: u16) -> bool {
     port != 0 && config.ports.contains(&port)
 }
 
-/// Compares two addresses. It starts with the second half, because the first is identical for all IPv4 addresses and
-/// many IPv6 addresses.
+/// Compares two addresses. It starts with the second half, because the first is identical for all
+/// IPv4 addresses and many IPv6 addresses.
 #[inline(always)]
 pub fn is_same_ip(a: &Ipv6, b: &Ipv6) -> bool {
     a[1] == b[1] && a[0] == b[0]

@@ -2,10 +2,10 @@
 //! MAC address owns each IP address, and decides whether a request is answered on this host, sent
 //! to the owner alone, or flooded.
 //!
-//! Normally a request would be flooded to all hosts. If the owner is known, this host answers instead (`answer.rs`).
-//! The requester's kernel trusts that answer only briefly, and soon verifies it with the owner. If the address has
-//! moved without this host noticing, the next request goes only to the old owner and gets no answer. The retry a
-//! second later is then flooded.
+//! Normally a request would be flooded to all hosts. If the owner is known, this host answers
+//! instead (`answer.rs`). The requester's kernel trusts that answer only briefly, and soon verifies
+//! it with the owner. If the address has moved without this host noticing, the next request goes
+//! only to the old owner and gets no answer. The retry a second later is then flooded.
 //!
 //! Probes for duplicate address detection (RFC 5227, RFC 4862) and announcements are always
 //! flooded.
@@ -32,7 +32,8 @@ const NONE: Ipv6 = [0; 2];
 /// around the frame.
 #[inline(always)]
 pub fn is_message(ctx: &TcContext, eth: &EthHdr, outer: usize) -> bool {
-    /// Next header and hop limit of neighbour discovery. A packet that has crossed a router has a lower hop limit.
+    /// Next header and hop limit of neighbour discovery. A packet that has crossed a router has a
+    /// lower hop limit.
     const DISCOVERY: [u8; 2] = [IpProto::Ipv6Icmp as u8, 255];
     if eth.ether_type != ETH_P_IPV6 {
         return eth.ether_type == ETH_P_ARP;
@@ -54,7 +55,8 @@ impl Message {
     /// Reads the message in a frame for which [`is_message`] is true.
     #[inline(always)]
     fn read(ctx: &TcContext, eth: &EthHdr) -> Option<Self> {
-        // Ignore tagged frames, because the same IP address may have a different owner in each VLAN.
+        // Ignore tagged frames, because the same IP address may have a different owner in each
+        // VLAN.
         if has_vlan_tag(ctx) {
             return None;
         }
@@ -70,8 +72,8 @@ impl Message {
     fn arp(ctx: &TcContext) -> Option<Self> {
         const REQUEST: [u8; 2] = [0, 1];
         let arp: ArpHdr = ctx.load(ETH_LEN).ok()?;
-        // Probes (without a sender address) and announcements (for the sender's own address) must reach everybody, so they
-        // don't count as requests.
+        // Probes (without a sender address) and announcements (for the sender's own address) must
+        // reach everybody, so they don't count as requests.
         let is_request = arp.oper == REQUEST && arp.spa != [0; 4] && arp.spa != arp.tpa;
 
         Some(Self {
@@ -107,8 +109,8 @@ impl Message {
         }
     }
 
-    /// Records that the sender's IP address belongs to `mac`, and that this owner has just been heard from. An address
-    /// outside the frame's network is ignored.
+    /// Records that the sender's IP address belongs to `mac`, and that this owner has just been
+    /// heard from. An address outside the frame's network is ignored.
     #[inline(always)]
     fn learn(&self, ctx: &TcContext, mac: [u8; 6]) {
         if self.sender == NONE || !networks::includes(ctx, self.sender) {
@@ -116,8 +118,8 @@ impl Message {
         }
 
         if let Some(owner) = OWNERS.get_ptr_mut(self.sender) {
-            // SAFETY: an element of a hash map stays valid while the program runs. If two CPUs write at once, either result is
-            // correct, since both come from real messages.
+            // SAFETY: an element of a hash map stays valid while the program runs. If two CPUs
+            // write at once, either result is correct, since both come from real messages.
             unsafe {
                 if (*owner).mac == mac {
                     (*owner).asked_ns = 0;
@@ -145,11 +147,13 @@ pub fn learn_owner(ctx: &TcContext, eth: &EthHdr) {
     }
 }
 
-/// Handles an ARP or neighbour discovery message sent on this host, and learns its sender's address.
+/// Handles an ARP or neighbour discovery message sent on this host, and learns its sender's
+/// address.
 ///
-/// If it requests an address with a known owner, the owner's MAC address becomes the destination, both in the frame
-/// and in `eth`. Returns true if this host should answer on the owner's behalf. That requires `may_answer`, and happens
-/// only once after each message from the owner; the next request goes to the owner itself.
+/// If it requests an address with a known owner, the owner's MAC address becomes the destination,
+/// both in the frame and in `eth`. Returns true if this host should answer on the owner's behalf.
+/// That requires `may_answer`, and happens only once after each message from the owner; the next
+/// request goes to the owner itself.
 #[inline(never)]
 pub fn handle_local_message(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool) -> bool {
     let Some(message) = Message::read(ctx, eth) else {

@@ -1,7 +1,8 @@
 //! Shortcut for the most common frames of containers: IP packets to a known container on another
 //! host, in plain VXLAN.
 //!
-//! The shortcut gives the same result as `port.rs`. It leaves all other frames unchanged, for that module to handle.
+//! The shortcut gives the same result as `port.rs`. It leaves all other frames unchanged, for that
+//! module to handle.
 
 use core::mem::offset_of;
 
@@ -46,13 +47,14 @@ impl Cleared {
 /// Cached results for the frames with one [`Key`].
 #[repr(C)]
 pub struct Shortcut {
-    /// Tunnel to send the frames through. An MTU of 0 means that they need the full processing in `port.rs`.
+    /// Tunnel to send the frames through. An MTU of 0 means that they need the full processing in
+    /// `port.rs`.
     tunnel: Tunnel,
     cleared: Cleared,
 }
 
-/// Sends a frame to another host and returns the verdict, or `None` if there is no shortcut for the frame. In that case
-/// it may fill in `cleared`, which saves the caller some lookups.
+/// Sends a frame to another host and returns the verdict, or `None` if there is no shortcut for the
+/// frame. In that case it may fill in `cleared`, which saves the caller some lookups.
 #[inline(always)]
 pub fn send(ctx: &TcContext, cleared: &mut Cleared) -> Option<i32> {
     const TCP: u8 = IpProto::Tcp as u8;
@@ -105,7 +107,8 @@ pub fn send(ctx: &TcContext, cleared: &mut Cleared) -> Option<i32> {
     Some(tunnel.send(ctx)).filter(|verdict| *verdict != NEXT)
 }
 
-/// Fills in `cleared` with the frame's source and destination ports, if they are on the frame's network.
+/// Fills in `cleared` with the frame's source and destination ports, if they are on the frame's
+/// network.
 #[inline(never)]
 fn check_networks(ctx: &TcContext, cleared: &mut Cleared) {
     let checked = |port| {
@@ -120,7 +123,8 @@ fn check_networks(ctx: &TcContext, cleared: &mut Cleared) {
     cleared.receiver = checked(to.map_or(0, |to| to.ifindex));
 }
 
-/// Fills in the tunnel for the frame. Returns `None` if frames with this [`Key`] need more than plain encapsulation.
+/// Fills in the tunnel for the frame. Returns `None` if frames with this [`Key`] need more than
+/// plain encapsulation.
 #[inline(never)]
 fn find_tunnel(ctx: &TcContext, tunnel: &mut Tunnel) -> Option<()> {
     let start = header_at::<Start>(ctx.data(), ctx.data_end(), 0)?;

@@ -1,9 +1,10 @@
 //! Programs at the TAP device of sleeve, the userspace overlay (wire.md 6): hand frames for other
 //! peers to the daemon, and deliver the frames that the daemon has received.
 //!
-//! To send a frame by sleeve, a program stores the source and destination peers in `skb->priority`, encoded like a
-//! VNI, and marks the frame in `skb->tc_index`. At the TAP device these become a prefix that userspace reads. In the
-//! other direction, userspace puts the short ID of the source peer into an 802.1Q tag.
+//! To send a frame by sleeve, a program stores the source and destination peers in `skb->priority`,
+//! encoded like a VNI, and marks the frame in `skb->tc_index`. At the TAP device these become a
+//! prefix that userspace reads. In the other direction, userspace puts the short ID of the source
+//! peer into an 802.1Q tag.
 
 use aya_ebpf::helpers::generated::{bpf_skb_change_head, bpf_skb_vlan_pop};
 use aya_ebpf::programs::TcContext;
@@ -59,8 +60,8 @@ pub fn egress(ctx: &TcContext) -> i32 {
     add_prefix(ctx, dst, src)
 }
 
-/// Prepends the `SleevePrefix` to the frame. Checksum and segmentation offsets stay valid, because the kernel stores
-/// them relative to the buffer.
+/// Prepends the `SleevePrefix` to the frame. Checksum and segmentation offsets stay valid, because
+/// the kernel stores them relative to the buffer.
 #[inline(always)]
 fn add_prefix(ctx: &TcContext, dst: u32, src: u32) -> i32 {
     let prefix = SleevePrefix {
@@ -99,8 +100,8 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     let leaf = tag & u32::from(LEAF_TAG) != 0;
     let is_relayed = tag & u32::from(RELAYED_TAG) != 0;
 
-    // SAFETY: the helper needs only a valid context. If the frame has a VLAN tag of its own, the kernel now moves that
-    // tag into the context.
+    // SAFETY: the helper needs only a valid context. If the frame has a VLAN tag of its own, the
+    // kernel now moves that tag into the context.
     if unsafe { bpf_skb_vlan_pop(ctx.skb.skb) } != 0 {
         count!(ctx, drop_error);
         return DROP;

@@ -18,12 +18,13 @@ use crate::maps::{REFUSED, count};
 use crate::packet::{ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, ifindex, protocol, read};
 use crate::spoof_ipv6;
 
-/// Maximum number of VLAN tags to skip. This excludes the outermost tag, which the kernel moves into the context.
+/// Maximum number of VLAN tags to skip. This excludes the outermost tag, which the kernel moves
+/// into the context.
 const MAX_TAGS: usize = 2;
 
-/// Returns whether the kernel's idea of the frame's protocol matches its Ethernet header, and counts a refusal. Unlike
-/// veth, netkit keeps the protocol that the sender's packet socket has claimed, so an IP packet could otherwise evade
-/// all checks by posing as something else.
+/// Returns whether the kernel's idea of the frame's protocol matches its Ethernet header, and
+/// counts a refusal. Unlike veth, netkit keeps the protocol that the sender's packet socket has
+/// claimed, so an IP packet could otherwise evade all checks by posing as something else.
 #[inline(always)]
 pub fn has_consistent_protocol(ctx: &TcContext, eth: &EthHdr) -> bool {
     // Smaller values in the header are lengths (IEEE 802.3), for which the kernel has small

@@ -1,8 +1,10 @@
-//! Source validation for IPv6: checks containers' source addresses, and their claims in neighbour discovery (RFC 4861).
+//! Source validation for IPv6: checks containers' source addresses, and their claims in neighbour
+//! discovery (RFC 4861).
 //!
-//! A container may not send router advertisements, because other containers would believe them. Nor may it claim
-//! another container's address in a neighbour advertisement. So that extension headers and fragments cannot hide such
-//! messages (RFC 7113, RFC 6980), a packet that might be ICMPv6 but cannot be parsed is dropped.
+//! A container may not send router advertisements, because other containers would believe them. Nor
+//! may it claim another container's address in a neighbour advertisement. So that extension headers
+//! and fragments cannot hide such messages (RFC 7113, RFC 6980), a packet that might be ICMPv6 but
+//! cannot be parsed is dropped.
 
 use core::mem::offset_of;
 
@@ -22,8 +24,8 @@ const MIN_HEADER: usize = 8;
 /// A neighbour discovery message with this many options or more is refused. Ordinary ones have at
 /// most two.
 const MAX_OPTIONS: usize = 4;
-/// Number of address ranges that are searched inline. Nearly all containers have no more, and a container's own
-/// addresses come first.
+/// Number of address ranges that are searched inline. Nearly all containers have no more, and a
+/// container's own addresses come first.
 const USUAL_RANGES: usize = 4;
 
 pub const HOP_BY_HOP: u8 = IpProto::HopOpt as u8;
@@ -81,9 +83,9 @@ pub fn is_genuine(ctx: &TcContext, source: &PortSources, at: usize) -> bool {
     false
 }
 
-/// Returns whether the IPv6 packet at this offset could be a neighbour advertisement hidden behind extension headers.
-/// Even a container that may use any address must not send those, because `networks.rs` would miss a claim to a
-/// gateway's address.
+/// Returns whether the IPv6 packet at this offset could be a neighbour advertisement hidden behind
+/// extension headers. Even a container that may use any address must not send those, because
+/// `networks.rs` would miss a claim to a gateway's address.
 #[inline(always)]
 pub fn hides_advertisement(ctx: &TcContext, at: usize) -> bool {
     let Ok(ip) = ctx.load::<Start>(at) else {
@@ -123,8 +125,9 @@ fn check(ctx: &TcContext, source: &PortSources, at: usize) -> Verdict {
 /// Returns whether the container behind `port`, whose entry is `source`, may send from this
 /// address.
 ///
-/// Most verifiers unroll a loop once for every path that reaches it, and a loop over all ranges costs them 15,000
-/// instructions each time. So only the first ranges are searched inline, and longer lists in a global function.
+/// Most verifiers unroll a loop once for every path that reaches it, and a loop over all ranges
+/// costs them 15,000 instructions each time. So only the first ranges are searched inline, and
+/// longer lists in a global function.
 #[inline(always)]
 pub fn has_ip(port: u32, source: &PortSources, ip: Ipv6) -> bool {
     if is_among_first(USUAL_RANGES, source, ip) {
@@ -190,8 +193,8 @@ unsafe extern "C" fn check_payload(
             break;
         }
 
-        // The header must lie within the IP packet's stated length. In a fragment, the receiver overwrites any bytes beyond
-        // that with the next fragment.
+        // The header must lie within the IP packet's stated length. In a fragment, the receiver
+        // overwrites any bytes beyond that with the next fragment.
         let header = ctx
             .load::<[u8; 4]>(at)
             .ok()
@@ -206,7 +209,8 @@ unsafe extern "C" fn check_payload(
         }
         if next == FRAGMENT {
             if (offset, more >> 3) != (0, 0) {
-                // Stop at a non-first fragment. Only the first one shows what the packet is, and it is checked itself (RFC 7112).
+                // Stop at a non-first fragment. Only the first one shows what the packet is, and it
+                // is checked itself (RFC 7112).
                 break;
             }
             is_fragment = true;
@@ -241,7 +245,8 @@ unsafe extern "C" fn check_icmp(
     let port = ifindex(ctx);
     let (source, kind) = match (maps::source(port), ctx.load::<u8>(at)) {
         (Some(source), Ok(kind)) => (source, kind),
-        // A port has no entry only if the call came from `hides_advertisement`, which refuses nothing but advertisements.
+        // A port has no entry only if the call came from `hides_advertisement`, which refuses
+        // nothing but advertisements.
         (None, Ok(kind)) if kind != NEIGHBOUR_ADVERTISEMENT => return Verdict::Genuine,
         _ => return Verdict::SpoofedIp,
     };
@@ -274,8 +279,8 @@ unsafe extern "C" fn check_icmp(
     }
 }
 
-/// Returns whether all link-layer address options contain the container's MAC address. This matters because receivers
-/// use the option, and not the Ethernet header.
+/// Returns whether all link-layer address options contain the container's MAC address. This matters
+/// because receivers use the option, and not the Ethernet header.
 #[inline(always)]
 fn has_own_mac(ctx: &TcContext, source: &PortSources, options: usize) -> bool {
     const SOURCE_MAC: u8 = 1;
@@ -284,8 +289,8 @@ fn has_own_mac(ctx: &TcContext, source: &PortSources, options: usize) -> bool {
     let mut at = options;
     let mut i = 0;
     while i < MAX_OPTIONS {
-        // Accept a message with a truncated or zero-length option, because receivers discard it anyway (RFC 4861 section
-        // 4.6).
+        // Accept a message with a truncated or zero-length option, because receivers discard it
+        // anyway (RFC 4861 section 4.6).
         let Ok([kind, len, mac @ ..]) = ctx.load::<[u8; 8]>(at) else {
             return true;
         };

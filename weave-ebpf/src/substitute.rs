@@ -1,8 +1,8 @@
 //! Replaces user-chosen MAC addresses with random substitutes.
 //!
-//! All networks share the bridge and the MAC tables, so two containers with the same address would receive each other's
-//! frames. A chosen address is therefore translated at the container's port, and everything beyond that sees only the
-//! substitute.
+//! All networks share the bridge and the MAC tables, so two containers with the same address would
+//! receive each other's frames. A chosen address is therefore translated at the container's port,
+//! and everything beyond that sees only the substitute.
 
 use core::mem::offset_of;
 
@@ -35,13 +35,13 @@ const ICMP: usize = ETH_LEN + Ipv6Hdr::LEN;
 /// Replaces the chosen address in a frame that a container sends.
 #[inline(always)]
 pub fn apply(ctx: &TcContext) {
-    // SAFETY: `ctx` is the context of the running program. `black_box` keeps the compiler from removing the return value,
-    // which the verifier requires.
+    // SAFETY: `ctx` is the context of the running program. `black_box` keeps the compiler from
+    // removing the return value, which the verifier requires.
     core::hint::black_box(unsafe { substitute_source(ctx.skb.skb) });
 }
 
-/// Restores the chosen address in a frame for a container. Frames that are redirected past the port don't need this,
-/// because they are marked as addressed to the container.
+/// Restores the chosen address in a frame for a container. Frames that are redirected past the port
+/// don't need this, because they are marked as addressed to the container.
 #[inline(always)]
 pub fn revert(ctx: &TcContext) {
     if let Some(Pair { chosen, substitute }) = addresses(ctx) {

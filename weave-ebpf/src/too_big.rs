@@ -1,7 +1,8 @@
 //! Handles packets that exceed the path MTU (wire.md 6.10).
 //!
-//! `check` compares a frame with the MTU. If it must not be fragmented, `refuse` rewrites it in place into an ICMP error
-//! for its sender: "fragmentation needed" (RFC 792) or "packet too big" (RFC 4443).
+//! `check` compares a frame with the MTU. If it must not be fragmented, `refuse` rewrites it in
+//! place into an ICMP error for its sender: "fragmentation needed" (RFC 792) or "packet too big"
+//! (RFC 4443).
 
 use core::mem::{MaybeUninit, offset_of};
 
@@ -129,9 +130,10 @@ struct IcmpError<P, C> {
     icmp: C,
 }
 
-/// Number of bytes of the offending packet that the ICMP error quotes. RFC 792 requires fewer, but the kernel cannot
-/// truncate a packet with a pending checksum before its checksum field, which can follow 60 bytes of IPv4 header and 18
-/// of TCP. RFC 4443 section 2.4 (c) asks for more, but this is enough for the sender to find its socket.
+/// Number of bytes of the offending packet that the ICMP error quotes. RFC 792 requires fewer, but
+/// the kernel cannot truncate a packet with a pending checksum before its checksum field, which can
+/// follow 60 bytes of IPv4 header and 18 of TCP. RFC 4443 section 2.4 (c) asks for more, but this
+/// is enough for the sender to find its socket.
 const QUOTED_LEN: usize = 96;
 
 /// Quotation of the offending packet, which begins with the IP header `P`.
@@ -169,8 +171,8 @@ fn resize(ctx: &TcContext, added: usize) -> bool {
     error == 0 && ctx.adjust_room(added as i32, mode, 0).is_ok()
 }
 
-// `ipv4` and `ipv6` are separate, non-inlined functions to save stack space: a program and the functions it calls share
-// 512 bytes.
+// `ipv4` and `ipv6` are separate, non-inlined functions to save stack space: a program and the
+// functions it calls share 512 bytes.
 
 #[inline(never)]
 fn ipv4(ctx: &TcContext, eth: &EthHdr, mtu: u32) -> bool {

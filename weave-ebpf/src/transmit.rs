@@ -1,4 +1,5 @@
-//! Sends frames from containers' ports and from the bridge to other peers, choosing between VXLAN and sleeve.
+//! Sends frames from containers' ports and from the bridge to other peers, choosing between VXLAN
+//! and sleeve.
 
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
@@ -25,7 +26,8 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
     }
 
     host_nat::observe(ctx, priority(ctx));
-    // The firewall uses this priority to tell weave's VXLAN packets from ones that a local user has forged.
+    // The firewall uses this priority to tell weave's VXLAN packets from ones that a local user has
+    // forged.
     set_priority(ctx, VXLAN_PRIORITY);
 
     let (Some(config), Some(mut eth)) = (config(), eth(ctx)) else {
@@ -36,7 +38,8 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
     }
 
     learn::local(config, eth.src_addr, 0);
-    // Handle this host's own ARP and neighbour requests. Those of containers were already handled in `port`.
+    // Handle this host's own ARP and neighbour requests. Those of containers were already handled
+    // in `port`.
     if resolve::is_message(ctx, &eth, 0) {
         resolve::handle_local_message(ctx, &mut eth, false);
     }
@@ -59,8 +62,8 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
             None => {}
         }
     } else if ifindex(ctx) != config.vxlan_ifindex {
-        // The bridge sends the host's own broadcasts to every port. Flood only the copy at the VXLAN device, and drop the
-        // others.
+        // The bridge sends the host's own broadcasts to every port. Flood only the copy at the
+        // VXLAN device, and drop the others.
         return DROP;
     }
 
@@ -78,9 +81,9 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
     DROP
 }
 
-/// Leaves a container's frame to the bridge by returning `verdict`, which is `NEXT` if a bandwidth limit has to queue
-/// the frame first. The MTU is checked here, because an ICMP error cannot be returned to the sender later. `peer` may be
-/// [`allowed::ALL`].
+/// Leaves a container's frame to the bridge by returning `verdict`, which is `NEXT` if a bandwidth
+/// limit has to queue the frame first. The MTU is checked here, because an ICMP error cannot be
+/// returned to the sender later. `peer` may be [`allowed::ALL`].
 #[inline(always)]
 pub fn pass_to_bridge(ctx: &TcContext, eth: &EthHdr, peer: u32, verdict: i32) -> i32 {
     if peer != allowed::ALL
@@ -125,8 +128,8 @@ pub fn send_to_peer(
     };
 
     let by_sleeve = hop.flags & NextHop::SLEEVE != 0;
-    // Leave a tagged frame to the bridge. Its VLAN tag is in the context and not in the packet, so direct encapsulation
-    // would lose it.
+    // Leave a tagged frame to the bridge. Its VLAN tag is in the context and not in the packet, so
+    // direct encapsulation would lose it.
     if from_port && has_vlan_tag(ctx) && !by_sleeve {
         count!(to_bridge);
         return OK;

@@ -1,8 +1,9 @@
 //! Program at an underlay interface: decapsulates or relays the VXLAN packets that arrive from
 //! other hosts.
 //!
-//! Most packets hit the flow cache and go straight into their container. `look_up` validates the rest. Whatever this
-//! program cannot handle continues through the host's stack to the VXLAN device (`vxlan.rs`).
+//! Most packets hit the flow cache and go straight into their container. `look_up` validates the
+//! rest. Whatever this program cannot handle continues through the host's stack to the VXLAN device
+//! (`vxlan.rs`).
 
 use core::mem::offset_of;
 use core::ops::ControlFlow::{self, Break, Continue};
@@ -47,8 +48,8 @@ fn handle_packet<I: OuterIp>(ctx: &TcContext) -> i32 {
     let outer = match header_at::<Outer<I>>(ctx.data(), ctx.data_end(), 0) {
         Some(outer) => outer,
         None => {
-            // The headers are not in the linear part. Pulling them in is slow, so do it only for packets to the overlay's UDP
-            // ports.
+            // The headers are not in the linear part. Pulling them in is slow, so do it only for
+            // packets to the overlay's UDP ports.
             let Ok(port) = ctx.load::<[u8; 2]>(offset_of!(Outer<I>, udp) + offset_of!(UdpHdr, dst))
             else {
                 return NEXT;
@@ -95,8 +96,8 @@ fn handle_vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) 
         },
     };
 
-    // Leave two kinds of frames to the program at the VXLAN device: neighbour discovery, from which it learns the owners of
-    // addresses, and frames that must cross the bridge for NAT.
+    // Leave two kinds of frames to the program at the VXLAN device: neighbour discovery, from which
+    // it learns the owners of addresses, and frames that must cross the bridge for NAT.
     if resolve::is_message(ctx, &outer.inner, Outer::<I>::LEN as usize)
         || !host_nat::may_skip_bridge(ctx, Outer::<I>::LEN)
     {
@@ -107,8 +108,9 @@ fn handle_vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) 
     decap::deliver(ctx, outer, delivery)
 }
 
-/// In a cluster with host keys, returns whether the inner packet could be neighbour discovery, even behind extension
-/// headers. Such packets must skip the flow cache, because their admission depends on more than its key.
+/// In a cluster with host keys, returns whether the inner packet could be neighbour discovery, even
+/// behind extension headers. Such packets must skip the flow cache, because their admission depends
+/// on more than its key.
 #[inline(always)]
 fn may_hide_discovery<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> bool {
     let hop_limit = size_of::<Outer<I>>() + offset_of!(Ipv6Hdr, hop_limit);
@@ -147,9 +149,9 @@ fn cache_entry<I: OuterIp>(
     })
 }
 
-/// Validates the sender and learns the source address. For an IP frame to a local container, returns `Continue` with the
-/// delivery, which depends only on the packet's [`Key`] and so can be cached. Handles any other packet completely, and
-/// returns `Break` with its verdict.
+/// Validates the sender and learns the source address. For an IP frame to a local container,
+/// returns `Continue` with the delivery, which depends only on the packet's [`Key`] and so can be
+/// cached. Handles any other packet completely, and returns `Break` with its verdict.
 #[inline(always)]
 fn look_up<I: OuterIp>(
     ctx: &TcContext,
@@ -164,8 +166,8 @@ fn look_up<I: OuterIp>(
     let (dst, src) = vni_peers(outer.vxlan.vni());
     let ip = outer.ip.src();
     if is_heartbeat(&outer.inner) {
-        // Give the heartbeat a non-zero source MAC address, because the VXLAN device of some 2024 kernels drops frames without
-        // one (commit f58f45c1e5b9).
+        // Give the heartbeat a non-zero source MAC address, because the VXLAN device of some 2024
+        // kernels drops frames without one (commit f58f45c1e5b9).
         if outer.udp.check == [0; 2] {
             store_at(ctx, size_of::<Outer<I>>() - ETH_LEN + 6, &heartbeat::SOURCE);
         }
@@ -175,8 +177,9 @@ fn look_up<I: OuterIp>(
     let Some(sender) = receive::sender(ctx, config, &ip, src) else {
         return Break(DROP);
     };
-    // Leave two cases to the host's stack. With ESP offload, decrypted packets arrive here a second time, and the stack
-    // checks them against the IPsec policy. Packets at an unexpected interface go through its reverse-path filter.
+    // Leave two cases to the host's stack. With ESP offload, decrypted packets arrive here a second
+    // time, and the stack checks them against the IPsec policy. Packets at an unexpected interface
+    // go through its reverse-path filter.
     if sender.mark != 0 || sender.ifindex != ifindex(ctx) {
         count!(to_stack);
         return Break(NEXT);
@@ -189,8 +192,8 @@ fn look_up<I: OuterIp>(
         if !can_relay_directly::<I>(hop)
             || too_big::is_for_userspace(ctx, &outer.inner, Outer::<I>::LEN as usize, hop)
         {
-            // Send the packet through the host's stack and the VXLAN device, which can convert between IPv4 and IPv6, reassemble
-            // fragments, merge segments, and use IPsec.
+            // Send the packet through the host's stack and the VXLAN device, which can convert
+            // between IPv4 and IPv6, reassemble fragments, merge segments, and use IPsec.
             count!(to_stack);
             return Break(NEXT);
         }
@@ -215,7 +218,8 @@ fn look_up<I: OuterIp>(
     {
         authority
     } else {
-        // The source address alone doesn't justify admission, so leave the decision to the program at the VXLAN device.
+        // The source address alone doesn't justify admission, so leave the decision to the program
+        // at the VXLAN device.
         count!(to_stack);
         return Break(NEXT);
     };

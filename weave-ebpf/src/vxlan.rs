@@ -91,10 +91,11 @@ fn shares_address(src: u32, ip: &Ipv6) -> bool {
     })
 }
 
-/// Checks the frame's sender and fills in `arrival`. Returns `false` if the frame is refused or is a heartbeat.
+/// Checks the frame's sender and fills in `arrival`. Returns `false` if the frame is refused or is
+/// a heartbeat.
 ///
-/// This function is not inlined, to save stack space. It uses an out parameter because the verifier would refuse the
-/// uninitialized bytes of a returned `Option`.
+/// This function is not inlined, to save stack space. It uses an out parameter because the verifier
+/// would refuse the uninitialized bytes of a returned `Option`.
 #[inline(never)]
 fn accept(ctx: &TcContext, config: &Config, eth: &EthHdr, arrival: &mut Arrival) -> bool {
     let accepted = match tunnel_key(ctx) {
@@ -118,8 +119,9 @@ fn accept_from_stack(
 ) -> Option<Arrival> {
     let (dst, src) = vni_peers(key.tunnel_id);
     if is_heartbeat(eth) || (eth.dst_addr == [0; 6] && eth.src_addr == heartbeat::SOURCE) {
-        // Report a heartbeat from an unknown address too, because a peer's address may change and the daemon decides about that.
-        // Refuse the zero address, which would tell the daemon that the heartbeat came through an ESP tunnel.
+        // Report a heartbeat from an unknown address too, because a peer's address may change and
+        // the daemon decides about that. Refuse the zero address, which would tell the daemon that
+        // the heartbeat came through an ESP tunnel.
         if ip != [0; 2] && sender(&ip).is_none_or(|sender| receive::is_protected(ctx, sender)) {
             heartbeat::report(ctx, eth, ip, (dst, src));
         }
@@ -201,8 +203,8 @@ fn tunnel_key(ctx: &TcContext) -> Option<(bpf_tunnel_key, Ipv6)> {
     }
 }
 
-/// Handles a frame that leaves through the VXLAN device. Either another program has already given it a tunnel key, or the
-/// daemon has written it, or it comes from the bridge.
+/// Handles a frame that leaves through the VXLAN device. Either another program has already given
+/// it a tunnel key, or the daemon has written it, or it comes from the bridge.
 #[inline(always)]
 pub fn egress(ctx: &TcContext) -> i32 {
     let is_routed = tc_index(ctx) == u32::from(ROUTED);

@@ -1,6 +1,7 @@
 //! XDP: early decisions about VXLAN packets, before the kernel allocates a buffer for them. Packets
 //! from unknown senders are dropped. Packets for other peers are relayed if the daemon has set
-//! `Config::XDP_RELAY`. It sets that only where packets reach XDP complete and not merged with others.
+//! `Config::XDP_RELAY`. It sets that only where packets reach XDP complete and not merged with
+//! others.
 
 use aya_ebpf::bindings::xdp_action::{XDP_DROP, XDP_PASS, XDP_TX};
 use aya_ebpf::helpers::generated::bpf_redirect;

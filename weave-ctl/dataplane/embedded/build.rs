@@ -1,4 +1,5 @@
-//! Compresses the output of `cargo xtask build-ebpf` into `OUT_DIR`, where `include_bytes!` reads it.
+//! Compresses the output of `cargo xtask build-ebpf` into `OUT_DIR`, where `include_bytes!` reads
+//! it.
 //!
 //! A development build takes an empty file in place of a missing one, so that lints, unit tests and
 //! editors work without a compiler for BPF, and says so in a warning. A release build fails

@@ -1,7 +1,7 @@
 //! `weave doctor --all`: the findings of all hosts, and the state of the paths between them.
 //!
-//! A small cluster gets a matrix with one character per path, and a large one a summary. Findings are
-//! grouped by their root cause.
+//! A small cluster gets a matrix with one character per path, and a large one a summary. Findings
+//! are grouped by their root cause.
 
 use std::collections::BTreeMap;
 
@@ -33,8 +33,8 @@ const MAX_MATRIX: usize = 32;
 /// Number of findings of one kind that are described in full. Any further ones are only counted.
 const MAX_OF_A_KIND: usize = 3;
 
-/// Runs `weave doctor --all`. Exits with 1 if any host has a problem or a warning, and otherwise with 2 if
-/// any host could not be checked completely.
+/// Runs `weave doctor --all`. Exits with 1 if any host has a problem or a warning, and otherwise
+/// with 2 if any host could not be checked completely.
 pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
     let wanted = Wanted {
         doctor: true,
@@ -156,7 +156,8 @@ fn describe(cause: &RootCause) -> String {
     text
 }
 
-/// Returns the number of paths of each kind. For relayed and broken paths it also names the first few.
+/// Returns the number of paths of each kind. For relayed and broken paths it also names the first
+/// few.
 fn summary(view: &ClusterView) -> String {
     let links: Vec<_> = view
         .hosts

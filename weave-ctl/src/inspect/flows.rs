@@ -305,7 +305,8 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
 fn build_suggestion(view: &ClusterView, namespace: Option<&str>) -> Result<Suggestion, Failure> {
     let (aggregates, untranslated) = view.judged();
 
-    // Include containers that appear only in past flows, because jobs that have ended will run again.
+    // Include containers that appear only in past flows, because jobs that have ended will run
+    // again.
     let ended = aggregates
         .iter()
         .flat_map(|aggregate| [&aggregate.from, &aggregate.to])
@@ -322,8 +323,8 @@ fn build_suggestion(view: &ClusterView, namespace: Option<&str>) -> Result<Sugge
         bail!("There is no container{place}: see 'weave ls'.");
     }
 
-    // Skip services on hosts that don't count flows. Their connections are unknown, so a suggested policy
-    // would deny them all.
+    // Skip services on hosts that don't count flows. Their connections are unknown, so a suggested
+    // policy would deny them all.
     let unseen = unobserved_services(view);
     let (skipped, subjects): (Vec<&End>, Vec<&End>) = subjects
         .into_iter()
@@ -385,8 +386,8 @@ impl<'a> ExternalPorts<'a> {
             .filter_map(|address| server_at(view, address))
             .collect();
 
-        // If any outside client has used a published port, open it to everybody. A narrower rule wouldn't
-        // work, because the clients change and docker-proxy hides their addresses.
+        // If any outside client has used a published port, open it to everybody. A narrower rule
+        // wouldn't work, because the clients change and docker-proxy hides their addresses.
         let (used, unused): (Vec<_>, Vec<_>) = view
             .hosts
             .iter()
@@ -421,8 +422,8 @@ impl<'a> ExternalPorts<'a> {
     }
 }
 
-/// Returns the YAML comment that precedes the suggested policies. `watched` is the time for which all
-/// hosts have counted flows, in seconds.
+/// Returns the YAML comment that precedes the suggested policies. `watched` is the time for which
+/// all hosts have counted flows, in seconds.
 fn header_comment(view: &ClusterView, found: &Suggestion, watched: u64) -> String {
     let lines = [
         format!(

@@ -46,8 +46,8 @@ const SCRIPT: &str = concat!(
     include_str!("map/map.js"),
 );
 
-/// Returns the HTML page. `snapshot` is the JSON data to embed, or `null` to make the page fetch its data
-/// from the server.
+/// Returns the HTML page. `snapshot` is the JSON data to embed, or `null` to make the page fetch
+/// its data from the server.
 fn page(snapshot: &str) -> String {
     let nonce = format!("{:032x}", rand::random::<u128>());
     let page = include_str!("map/page.html")
@@ -63,8 +63,8 @@ fn write_private(path: &Path, text: &str) -> io::Result<()> {
         return fs::write(path, text);
     }
 
-    // Replace an existing file instead of writing through it. It could belong to another user, or be a
-    // symbolic link that came with a checked-out project.
+    // Replace an existing file instead of writing through it. It could belong to another user, or
+    // be a symbolic link that came with a checked-out project.
     if path.symlink_metadata().is_ok() {
         fs::remove_file(path)?;
     }
@@ -125,8 +125,8 @@ pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
          Press Ctrl-C to stop.\n"
     ));
 
-    // The cluster is queried on demand, so all browsers share one query, and none runs while no page is
-    // open.
+    // The cluster is queried on demand, so all browsers share one query, and none runs while no
+    // page is open.
     let cache = Arc::new(Mutex::new(SnapshotCache {
         watcher,
         taken_at: Instant::now(),

@@ -22,8 +22,8 @@ const CONCURRENCY: usize = 4;
 pub(super) struct ResolvedDestination {
     /// Name or address to test.
     pub(super) text: String,
-    /// Containers that the name resolves to for these sources. If empty, `text` still has to be resolved
-    /// like any other name on the command line.
+    /// Containers that the name resolves to for these sources. If empty, `text` still has to be
+    /// resolved like any other name on the command line.
     pub(super) servers: Vec<Container>,
 }
 
@@ -42,8 +42,8 @@ impl ResolvedDestination {
     }
 }
 
-/// Groups `sources` by what the name `text` resolves to for them. Prints a note if the result isn't what
-/// the user would expect.
+/// Groups `sources` by what the name `text` resolves to for them. Prints a note if the result isn't
+/// what the user would expect.
 pub(super) async fn group_by_meaning(
     client: &DaemonClient,
     view: &ClusterView,
@@ -54,8 +54,8 @@ pub(super) async fn group_by_meaning(
         return vec![(ResolvedDestination::literal(text), sources)];
     }
 
-    // Do one lookup per host. Replicas on the same host have the same DNS settings, but those on different
-    // hosts may not, because Docker copies each host's search domains.
+    // Do one lookup per host. Replicas on the same host have the same DNS settings, but those on
+    // different hosts may not, because Docker copies each host's search domains.
     let mut by_host = BTreeMap::<String, Vec<Container>>::new();
     for source in sources {
         by_host.entry(source.host.clone()).or_default().push(source);
@@ -93,16 +93,16 @@ pub(super) async fn group_by_meaning(
     groups
 }
 
-/// Returns whether `text` is a name that the source container would resolve through DNS. Names of weave
-/// hosts, and all names in Kubernetes, are resolved by other rules.
+/// Returns whether `text` is a name that the source container would resolve through DNS. Names of
+/// weave hosts, and all names in Kubernetes, are resolved by other rules.
 fn depends_on_source(view: &ClusterView, text: &str) -> bool {
     let is_name = text.parse::<Hostname>().is_ok() && text.parse::<IpAddr>().is_err();
     let is_host = view.host_called(text).is_some() && view.containers_called(text).is_empty();
     is_name && !is_host && view.kubernetes.is_none()
 }
 
-/// Asks the host of `source` to resolve a name as that container would. Returns the result or the reason
-/// for the failure, or `None` if the lookup couldn't be attempted.
+/// Asks the host of `source` to resolve a name as that container would. Returns the result or the
+/// reason for the failure, or `None` if the lookup couldn't be attempted.
 async fn look_up(
     client: &DaemonClient,
     view: &ClusterView,
@@ -137,8 +137,8 @@ async fn look_up(
     }
 }
 
-/// Turns the result of a lookup into the destination to test. Also returns a note for the user if that
-/// isn't the destination they would expect.
+/// Turns the result of a lookup into the destination to test. Also returns a note for the user if
+/// that isn't the destination they would expect.
 fn interpret(
     view: &ClusterView,
     source: &Container,
@@ -159,7 +159,8 @@ fn interpret(
                 why.unwrap_or_default(),
                 server.end.folded()
             )),
-            // For a name with dots, the test itself reports the failed lookup, so no note is needed.
+            // For a name with dots, the test itself reports the failed lookup, so no note is
+            // needed.
             _ if text.contains('.') => None,
             _ => why.map(|why| format!("{who} can't look up {text}{why}.")),
         };

@@ -1,5 +1,5 @@
-//! Resolves the names on the command line. All read-only commands use this module, which applies the
-//! rules of [`weave_inspect::resolve`].
+//! Resolves the names on the command line. All read-only commands use this module, which applies
+//! the rules of [`weave_inspect::resolve`].
 //!
 //! A `ClusterNameResolver` turns the names of containers, services and hosts into addresses, and a
 //! pair of names into the connections between their replicas. It queries the cluster only when a
@@ -22,8 +22,8 @@ use crate::{Env, Failure, container, note};
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of replica pairs for which every combination is checked.
 const MAX_PAIRS: usize = 256;
-/// Advice for when the user names a host that has no address on the weave network. The command can't pick
-/// one of its other addresses, because rules may treat each of them differently.
+/// Advice for when the user names a host that has no address on the weave network. The command
+/// can't pick one of its other addresses, because rules may treat each of them differently.
 pub(super) const USE_HOST_ADDRESS: &str = "give one of the host's own addresses instead of its name; 'ip address' on that host shows them";
 
 /// Removes the brackets around an IPv6 address.
@@ -69,8 +69,8 @@ pub(super) fn unknown(name: &str) -> Failure {
     )
 }
 
-/// Resolves names for commands that otherwise need no cluster query. It queries the cluster lazily, and at
-/// most once.
+/// Resolves names for commands that otherwise need no cluster query. It queries the cluster lazily,
+/// and at most once.
 pub(crate) struct ClusterNameResolver<'a> {
     env: &'a Env,
     view: Option<Result<ClusterView, Failure>>,
@@ -100,9 +100,9 @@ impl<'a> ClusterNameResolver<'a> {
         Ok(first.addresses.first().map_or(text, IpAddr::to_string))
     }
 
-    /// Like [`Self::address`], but returns the connections between the replicas of two names. Where possible,
-    /// both addresses of a connection are on the same network and of the same IP family. A Kubernetes Service
-    /// is expanded to its backends.
+    /// Like [`Self::address`], but returns the connections between the replicas of two names. Where
+    /// possible, both addresses of a connection are on the same network and of the same IP family.
+    /// A Kubernetes Service is expanded to its backends.
     pub(crate) async fn connections(
         &mut self,
         from: &str,
@@ -111,7 +111,8 @@ impl<'a> ClusterNameResolver<'a> {
     ) -> Result<Vec<CheckConnection>, Failure> {
         let clients = self.resolve(from, None).await?;
 
-        // Pass an IP address through unchanged. If it is a ClusterIP, the daemon finds the backends itself.
+        // Pass an IP address through unchanged. If it is a ClusterIP, the daemon finds the backends
+        // itself.
         if to.parse::<IpAddr>().is_ok() {
             return self
                 .connections_to(from, &clients, ResolvedDestination::literal(to), port)
@@ -235,8 +236,8 @@ impl<'a> ClusterNameResolver<'a> {
     }
 }
 
-/// Returns the connection from `client` to `server`. `from` and `to` are the names that the user gave for
-/// them.
+/// Returns the connection from `client` to `server`. `from` and `to` are the names that the user
+/// gave for them.
 fn connection(
     from: &str,
     client: &Container,
@@ -254,8 +255,8 @@ fn connection(
     }
 }
 
-/// Returns the first address in `own` whose IP family also occurs in `others`, or else simply the first.
-/// Returns `name` if `own` is empty.
+/// Returns the first address in `own` whose IP family also occurs in `others`, or else simply the
+/// first. Returns `name` if `own` is empty.
 fn choose_address(own: &[IpAddr], others: &[IpAddr], name: &str) -> String {
     own.iter()
         .find(|address| {
@@ -267,8 +268,8 @@ fn choose_address(own: &[IpAddr], others: &[IpAddr], name: &str) -> String {
         .map_or_else(|| name.to_owned(), IpAddr::to_string)
 }
 
-/// Returns the connections to the backends of a Kubernetes Service. Once there are [`MAX_PAIRS`], each
-/// remaining client is paired with only one backend.
+/// Returns the connections to the backends of a Kubernetes Service. Once there are [`MAX_PAIRS`],
+/// each remaining client is paired with only one backend.
 fn to_backends(
     view: &ClusterView,
     call: &ServiceCall,
@@ -309,8 +310,8 @@ fn at_address(address: IpAddr) -> Container {
     }
 }
 
-/// Pairs each client with each server. If that would exceed [`MAX_PAIRS`], pairs each replica only with
-/// the first replica of the other side.
+/// Pairs each client with each server. If that would exceed [`MAX_PAIRS`], pairs each replica only
+/// with the first replica of the other side.
 fn pairs<'a, C, S>(clients: &'a [C], servers: &'a [S]) -> Vec<(&'a C, &'a S)> {
     let is_small = clients.len().saturating_mul(servers.len()) <= MAX_PAIRS;
     let mut pairs = Vec::new();

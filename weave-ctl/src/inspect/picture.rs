@@ -69,8 +69,8 @@ impl ClusterWatcher {
             }
         });
 
-        // When a silent host answers again, its old aggregates look like growth. So count only aggregates that
-        // were active since the previous query as new.
+        // When a silent host answers again, its old aggregates look like growth. So count only
+        // aggregates that were active since the previous query as new.
         let seconds = (now - then).as_secs_f64().max(0.1);
         let new: Vec<_> = growth
             .filter(|aggregate| {

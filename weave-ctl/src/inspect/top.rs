@@ -1,8 +1,8 @@
 //! `weave top`: flows, hosts and paths, live in the terminal.
 //!
 //! The command queries the cluster every two seconds, and draws a table of flows, a table of hosts,
-//! and details of the selected row. `TopScreen` stores the selection and the filters, which persist across
-//! queries.
+//! and details of the selected row. `TopScreen` stores the selection and the filters, which persist
+//! across queries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
@@ -205,7 +205,8 @@ impl TopScreen {
         frame.render_widget(details.block(Block::new().borders(Borders::TOP)), foot);
     }
 
-    /// Returns the flows that pass the filters: recently denied ones first, then by descending rate.
+    /// Returns the flows that pass the filters: recently denied ones first, then by descending
+    /// rate.
     fn visible_flows<'a>(&self, picture: &'a ClusterSnapshot) -> Vec<&'a ServiceFlow> {
         let mut flows: Vec<_> = picture.services.iter().collect();
         flows.retain(|flow| flow.aggregate.denied || !self.only_denied);
@@ -224,7 +225,8 @@ impl TopScreen {
             });
         }
 
-        // Sort by the order of magnitude of the rate, so that rows don't jump with every small change.
+        // Sort by the order of magnitude of the rate, so that rows don't jump with every small
+        // change.
         flows.sort_by_key(|flow| {
             let is_calm = !flow.aggregate.denied || flow.aggregate.idle_seconds > 30;
             (is_calm, -(flow.bytes_per_second.max(1.0).log10() as i32))
@@ -233,8 +235,8 @@ impl TopScreen {
         flows
     }
 
-    /// Returns the lines at the bottom of the screen, which describe the selected row and any problems. `flow`
-    /// is the selected row in the table of flows.
+    /// Returns the lines at the bottom of the screen, which describe the selected row and any
+    /// problems. `flow` is the selected row in the table of flows.
     fn details(&self, view: &ClusterView, flow: Option<&ServiceFlow>) -> Vec<String> {
         let mut details: Vec<_> = self.problem.iter().cloned().collect();
         if self.networks.len() > 1 || self.network.is_some() {
@@ -287,8 +289,8 @@ fn flow_row(flow: &ServiceFlow) -> (Severity, [String; 5]) {
     (severity(aggregate), cells)
 }
 
-/// Returns the height of the table of hosts in lines, including its border. A row with a long name takes
-/// two lines.
+/// Returns the height of the table of hosts in lines, including its border. A row with a long name
+/// takes two lines.
 fn hosts_height(width: u16, rows: &[(Severity, [String; 5])]) -> u16 {
     let cells = rows.iter().map(|(_, cells)| cells.clone());
     let text = table::layout(width.into(), HOST_HEADINGS, cells).concat();

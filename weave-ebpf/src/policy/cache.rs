@@ -1,5 +1,5 @@
-//! Cache of the flows that network policy has allowed very recently. A miss only costs a full evaluation of the
-//! rules.
+//! Cache of the flows that network policy has allowed very recently. A miss only costs a full
+//! evaluation of the rules.
 
 use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::helpers::generated::bpf_jiffies64;
@@ -10,8 +10,8 @@ use super::maps::Scratch;
 use super::parse::PacketKind;
 
 const SLOT_BITS: u32 = 10;
-/// Lifetime of an entry in kernel ticks, which last 1 to 10 ms each. It is short because nothing invalidates an
-/// entry when its socket closes.
+/// Lifetime of an entry in kernel ticks, which last 1 to 10 ms each. It is short because nothing
+/// invalidates an entry when its socket closes.
 const LIFETIME: u32 = 8;
 
 /// Allowed flow. Its size is one cache line.
@@ -29,8 +29,8 @@ pub struct Slot {
 #[btf_map]
 pub static POLICY_CACHE: PerCpuArray<Slot, { 1 << SLOT_BITS }> = PerCpuArray::new();
 
-/// Returns the cache slot for the packet, or `None` if its verdict depends on more than its flow and direction and
-/// so cannot be cached.
+/// Returns the cache slot for the packet, or `None` if its verdict depends on more than its flow
+/// and direction and so cannot be cached.
 #[inline(always)]
 fn slot(scratch: &Scratch) -> Option<&'static mut Slot> {
     let packet = &scratch.packet;
@@ -52,8 +52,9 @@ fn slot(scratch: &Scratch) -> Option<&'static mut Slot> {
         .map(|slot| unsafe { &mut *slot })
 }
 
-/// Returns the destination MAC address for the cache key. Bit 48 is set for a packet that has already passed its
-/// port: such packets aren't recorded in the flow table, so they must not share entries with other packets.
+/// Returns the destination MAC address for the cache key. Bit 48 is set for a packet that has
+/// already passed its port: such packets aren't recorded in the flow table, so they must not share
+/// entries with other packets.
 #[inline(always)]
 fn destination(scratch: &Scratch) -> u64 {
     scratch.to_mac | (u64::from(scratch.is_leaving) << 48)

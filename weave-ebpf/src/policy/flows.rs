@@ -1,8 +1,9 @@
-//! Recognises replies, which pass even if the rules wouldn't let them start a connection (control.md 6.3).
+//! Recognises replies, which pass even if the rules wouldn't let them start a connection
+//! (control.md 6.3).
 //!
-//! A container can create any socket that it likes. So its sockets are accepted only as evidence that an incoming
-//! packet is a reply, since the container could have requested that packet anyway. An outgoing packet counts as a
-//! reply only if the flow table has recorded the incoming request.
+//! A container can create any socket that it likes. So its sockets are accepted only as evidence
+//! that an incoming packet is a reply, since the container could have requested that packet anyway.
+//! An outgoing packet counts as a reply only if the flow table has recorded the incoming request.
 
 use aya_ebpf::programs::TcContext;
 use weave_common::policy::Direction::{self, Egress, Ingress};
@@ -14,9 +15,9 @@ use super::rules;
 use super::socket::{self, Socket};
 use super::table::{self, Subject};
 
-/// Initial part of [`GRACE_S`], in seconds, during which an unknown UDP flow between two ephemeral ports is assumed
-/// to have been started by the container. It is short because a server on an ephemeral port cannot answer new
-/// clients meanwhile.
+/// Initial part of [`GRACE_S`], in seconds, during which an unknown UDP flow between two ephemeral
+/// ports is assumed to have been started by the container. It is short because a server on an
+/// ephemeral port cannot answer new clients meanwhile.
 const SHORT_GRACE_S: u32 = 3;
 
 /// Returns whether a packet belongs to an allowed connection, although the rules would not let it
@@ -54,8 +55,8 @@ fn is_reply(ctx: &TcContext, scratch: &mut Scratch) -> bool {
         if is_reset {
             return table::has(scratch, Subject::Packet, Egress);
         }
-        // If the container probably started this forbidden conversation, record that. Otherwise the next packet from
-        // the other end would count as a request, and revive the conversation.
+        // If the container probably started this forbidden conversation, record that. Otherwise the
+        // next packet from the other end would count as a request, and revive the conversation.
         if guess_origin(scratch) == Some(Egress) {
             table::add(scratch, Subject::Packet, Egress);
         }
@@ -70,8 +71,9 @@ fn is_reply(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     ) {
         Socket::Connected if is_tcp => true,
         Socket::Connecting if is_allowed => true,
-        // A connected UDP socket without a table entry means that the flow predates the port's rules, or was evicted.
-        // Accept it, unless the table shows that the other end started the flow.
+        // A connected UDP socket without a table entry means that the flow predates the port's
+        // rules, or was evicted. Accept it, unless the table shows that the other end started the
+        // flow.
         Socket::Connected => !table::has(scratch, Subject::Packet, Ingress),
         _ => is_tcp && table::renew(scratch, Egress),
     }
@@ -107,8 +109,8 @@ pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
     let direction = scratch.packet.direction;
     let kind = scratch.packet.kind;
     let has_egress_rules = rules::rule_set(scratch, Egress) != PortRules::OPEN;
-    // A SYN-ACK from the container may need a table entry. With egress rules, the incoming SYN has already created
-    // one.
+    // A SYN-ACK from the container may need a table entry. With egress rules, the incoming SYN has
+    // already created one.
     let is_acceptance = kind == PacketKind::SynAck && direction == Egress && !has_egress_rules;
     if !(is_acceptance
         || matches!(
@@ -122,8 +124,8 @@ pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
 
     let is_tcp = scratch.packet.has_protocol(TCP);
     if is_tcp && !(direction == Ingress && has_egress_rules) {
-        // Let the flow's table entries expire on FIN or RST even if a socket is found below, because that socket may
-        // not be the one that the flow really uses.
+        // Let the flow's table entries expire on FIN or RST even if a socket is found below,
+        // because that socket may not be the one that the flow really uses.
         if scratch.packet.has_fin || kind == PacketKind::Reset {
             table::renew(scratch, Ingress);
             table::renew(scratch, Egress);
@@ -140,8 +142,9 @@ pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
         }
     }
 
-    // The container accepted a connection without a matching socket, so it redirects the port internally, as for a
-    // sidecar. Its sockets won't show who started the flow, so record that in the table.
+    // The container accepted a connection without a matching socket, so it redirects the port
+    // internally, as for a sidecar. Its sockets won't show who started the flow, so record that in
+    // the table.
     if is_acceptance {
         return table::add(scratch, Subject::Packet, Ingress);
     }
@@ -156,16 +159,17 @@ pub fn expect_replies(ctx: &TcContext, scratch: &mut Scratch) {
         return;
     }
 
-    // The flow has no entry, so create one. For TCP that means that its entry was evicted; skip it if the port
-    // numbers suggest that the container opened the connection.
+    // The flow has no entry, so create one. For TCP that means that its entry was evicted; skip it
+    // if the port numbers suggest that the container opened the connection.
     if !(is_tcp && direction == Ingress && client_ports(scratch) == (true, false)) {
         let origin = guess_origin(scratch).unwrap_or(direction);
         table::add(scratch, Subject::Packet, origin);
     }
 }
 
-/// Guesses the direction in which an unknown UDP flow began, during the grace period in which it may predate the
-/// port's rules. Mistaking a reply for a request would let a forbidden conversation continue.
+/// Guesses the direction in which an unknown UDP flow began, during the grace period in which it
+/// may predate the port's rules. Mistaking a reply for a request would let a forbidden conversation
+/// continue.
 #[inline(never)]
 fn guess_origin(scratch: &Scratch) -> Option<Direction> {
     let now = now_s();

@@ -42,8 +42,8 @@ pub static POLICY_ADDRS: LpmTrie<AddressKey, AddressIdentity, { 2 * MAX_ADDRESSE
 #[btf_map]
 pub static POLICY_RULES: LpmTrie<RuleKey, Verdict, { 2 * MAX_RULES as usize }> = LpmTrie::new();
 
-/// Egress verdicts that override a denial by address, because the container got that address by resolving an
-/// allowed domain name.
+/// Egress verdicts that override a denial by address, because the container got that address by
+/// resolving an allowed domain name.
 #[btf_map]
 pub static POLICY_NAMED: LpmTrie<NamedKey, Verdict, MAX_NAMES> = LpmTrie::new();
 
@@ -52,9 +52,9 @@ pub static POLICY_NAMED: LpmTrie<NamedKey, Verdict, MAX_NAMES> = LpmTrie::new();
 #[btf_map]
 pub static POLICY_NAMES: LpmTrie<NameKey, ResolvedName, MAX_NAMES> = LpmTrie::new();
 
-/// Flow tables of all ports, each of which limits its own size. This is a trie because a hash map would allocate
-/// buckets for the maximum number of entries. The capacity is capped because Linux 5.10 refuses a map that could
-/// reach 4 GiB.
+/// Flow tables of all ports, each of which limits its own size. This is a trie because a hash map
+/// would allocate buckets for the maximum number of entries. The capacity is capped because Linux
+/// 5.10 refuses a map that could reach 4 GiB.
 #[btf_map]
 pub static POLICY_TRACKED: LpmTrie<FlowSetKey, FlowSet, { 1 << 22 }> = LpmTrie::new();
 
@@ -119,8 +119,8 @@ pub struct Scratch {
 }
 
 impl Scratch {
-    /// Returns the bank (0 or 1) that was in use when the packet arrived. The maps contain two copies
-    /// of the rules, so that the daemon can change one while the other is in use.
+    /// Returns the bank (0 or 1) that was in use when the packet arrived. The maps contain two
+    /// copies of the rules, so that the daemon can change one while the other is in use.
     #[inline(always)]
     pub fn bank(&self) -> u32 {
         self.settings.generation & 1

@@ -1,8 +1,8 @@
 //! Network policy: decides whether a packet may enter or leave a container (control.md 6).
 //!
 //! A packet passes if the rules allow a connection in its direction, or if it is a reply in a
-//! connection that the rules allow in the opposite direction. The evidence for such a connection is an entry in
-//! the flow table or, for incoming packets, one of the container's own sockets.
+//! connection that the rules allow in the opposite direction. The evidence for such a connection is
+//! an entry in the flow table or, for incoming packets, one of the container's own sockets.
 #![expect(
     clippy::needless_borrows_for_generic_args,
     reason = "a copy of a key would need the stack"
@@ -33,8 +33,8 @@ use maps::{POLICY, POLICY_HOST, POLICY_JOBS, POLICY_PORTS, Scratch};
 use parse::PacketKind;
 pub use translated::{Exit, may_leave};
 
-/// Index of the loopback interface, on which `BPF_PROG_TEST_RUN` places packets. The programs are never attached
-/// to it, so it identifies a test run.
+/// Index of the loopback interface, on which `BPF_PROG_TEST_RUN` places packets. The programs are
+/// never attached to it, so it identifies a test run.
 const LOOPBACK: u32 = 1;
 
 // Flags of `policy_verdict`.
@@ -69,8 +69,8 @@ pub fn is_enabled() -> bool {
 pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     let skb = ctx.skb.skb;
     let is_test = ifindex(ctx) == LOOPBACK;
-    // SAFETY: the context pointer is valid while the program runs. The reads are volatile so that the compiler
-    // doesn't select between the fields' addresses, which the verifier refuses.
+    // SAFETY: the context pointer is valid while the program runs. The reads are volatile so that
+    // the compiler doesn't select between the fields' addresses, which the verifier refuses.
     let (test, arrived_at, priority) = unsafe {
         let input = |at: usize| (&raw const (*skb).cb[at]).read_volatile();
         (
@@ -84,8 +84,8 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     };
     let (port, mut flags) = if is_test { test } else { (ifindex(ctx), 0) };
 
-    // The daemon uses test runs with `REMEMBER` to record existing flows before it enables the first rules, so let
-    // those proceed without settings.
+    // The daemon uses test runs with `REMEMBER` to record existing flows before it enables the
+    // first rules, so let those proceed without settings.
     let Some(settings) = settings().or((flags & REMEMBER != 0).then_some(0)) else {
         return NEXT;
     };
@@ -109,9 +109,9 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     {
         flags |= TRUSTED;
     }
-    // Trust only packets that the firewall has marked as this host's, or that come from the container itself. The
-    // host's source address or a missing ingress interface proves nothing, because masquerading and reassembly give
-    // those to other senders' packets too.
+    // Trust only packets that the firewall has marked as this host's, or that come from the
+    // container itself. The host's source address or a missing ingress interface proves nothing,
+    // because masquerading and reassembly give those to other senders' packets too.
     if direction == Direction::Ingress && (priority == mark::TRUSTED || arrived_at == port) {
         flags |= TRUSTED;
     }
@@ -147,7 +147,8 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
 enum Role {
     /// Port of the weave bridge, or of a container with unknown labels.
     Primary,
-    /// Host end of an interface that another program gave the container; see [`PortRules::is_secondary`].
+    /// Host end of an interface that another program gave the container; see
+    /// [`PortRules::is_secondary`].
     Secondary,
     /// Secondary port without rules, which works as it does without weave.
     OpenSecondary,
@@ -173,8 +174,8 @@ fn role(settings: u64, ifindex: u32) -> Role {
     }
 }
 
-/// Returns whether the frame has forged source addresses. This must be checked, because other containers' rules
-/// identify the sender by those addresses.
+/// Returns whether the frame has forged source addresses. This must be checked, because other
+/// containers' rules identify the sender by those addresses.
 #[inline(never)]
 fn is_spoofed(ctx: &TcContext, port: u32) -> bool {
     let Some(eth) = eth(ctx) else { return true };
@@ -209,7 +210,8 @@ unsafe extern "C" fn policy_verdict(
     port: u32,
     flags: u32,
 ) -> u64 {
-    // Real packets can interrupt a test run on the same CPU, so test runs use separate working memory.
+    // Real packets can interrupt a test run on the same CPU, so test runs use separate working
+    // memory.
     let job = u32::from(flags & TEST != 0);
     let Some(scratch) = POLICY_JOBS.get_ptr_mut(job) else {
         return bytemuck::cast(Verdict::CLOSED);
@@ -247,8 +249,8 @@ fn set_verdict(ctx: &TcContext, scratch: &mut Scratch, only_remembers: bool) {
         return;
     }
 
-    // SAFETY: the entry consists of integers. The read is volatile because a plain copy would compile to a loop over
-    // single bytes.
+    // SAFETY: the entry consists of integers. The read is volatile because a plain copy would
+    // compile to a loop over single bytes.
     if let Some(host) = POLICY_HOST
         .get_ptr(0)
         .map(|host| unsafe { host.read_volatile() })
@@ -274,8 +276,9 @@ fn set_verdict(ctx: &TcContext, scratch: &mut Scratch, only_remembers: bool) {
     }
 }
 
-/// Denies a [`PacketKind::Membership`] message from a port that belongs, or may belong, to a sandbox. Every
-/// container's kernel sends such messages, so the denial is counted but not reported.
+/// Denies a [`PacketKind::Membership`] message from a port that belongs, or may belong, to a
+/// sandbox. Every container's kernel sends such messages, so the denial is counted but not
+/// reported.
 #[inline(always)]
 fn judge_membership(scratch: &mut Scratch) {
     let key = PortKey {
@@ -294,7 +297,8 @@ fn judge_membership(scratch: &mut Scratch) {
     }
 }
 
-/// Sets `scratch.verdict`. Returns whether it also applies to the flow's next packets, and so may be cached.
+/// Sets `scratch.verdict`. Returns whether it also applies to the flow's next packets, and so may
+/// be cached.
 #[inline(always)]
 fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     if scratch.settings.flags & Settings::CLOSE_UNKNOWN != 0 && is_misaddressed(scratch) {
@@ -306,8 +310,8 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
         bank: scratch.bank(),
         ifindex: scratch.packet.flow.ifindex,
     };
-    // SAFETY: the daemon does not change the bank in use. The read is volatile because a plain copy would compile to
-    // a loop over single bytes.
+    // SAFETY: the daemon does not change the bank in use. The read is volatile because a plain copy
+    // would compile to a loop over single bytes.
     match POLICY_PORTS
         .get_ptr(key)
         .map(|port| unsafe { port.read_volatile() })
@@ -357,9 +361,9 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     !is_deferred
 }
 
-/// Returns whether an incoming packet has the source address of a secondary port, but didn't come from that port.
-/// This can happen because Docker's bridges don't validate addresses, and Docker reuses them while the daemon is
-/// down.
+/// Returns whether an incoming packet has the source address of a secondary port, but didn't come
+/// from that port. This can happen because Docker's bridges don't validate addresses, and Docker
+/// reuses them while the daemon is down.
 #[inline(never)]
 fn has_borrowed_address(ctx: &TcContext, scratch: &Scratch) -> bool {
     let packet = &scratch.packet;
@@ -384,9 +388,9 @@ fn has_address(port: u32, source: &PortSources, address: [u64; 2], is_ipv6: bool
     }
 }
 
-/// Returns whether a unicast frame for a container has a destination IP address that isn't the container's. That
-/// could bypass the sender's rules: they were checked for that destination, yet the container would accept a
-/// broadcast address or the address of one of its other interfaces.
+/// Returns whether a unicast frame for a container has a destination IP address that isn't the
+/// container's. That could bypass the sender's rules: they were checked for that destination, yet
+/// the container would accept a broadcast address or the address of one of its other interfaces.
 #[inline(never)]
 fn is_misaddressed(scratch: &Scratch) -> bool {
     let packet = &scratch.packet;
@@ -397,8 +401,9 @@ fn is_misaddressed(scratch: &Scratch) -> bool {
         return false;
     }
 
-    // Check every real unicast frame, whose MAC address may have been rewritten by now (`substitute.rs`). Check a test
-    // run only if it has the container's MAC address, since the daemon's test packets have the host's.
+    // Check every real unicast frame, whose MAC address may have been rewritten by now
+    // (`substitute.rs`). Check a test run only if it has the container's MAC address, since the
+    // daemon's test packets have the host's.
     let is_real_unicast = scratch.job == 0 && !scratch.is_flooded();
     let Some(own) = source(packet.flow.ifindex)
         .filter(|own| is_real_unicast || mac_word(own.mac) == scratch.to_mac)

@@ -1,8 +1,8 @@
 //! Packet parser of network policy: reads addresses, ports and the role of a packet in its
 //! connection.
 //!
-//! The result is a `Packet`, which contains the flow as the container sees it (local and remote end)
-//! and the packet's `PacketKind`. The same code parses the packet that an ICMP error quotes.
+//! The result is a `Packet`, which contains the flow as the container sees it (local and remote
+//! end) and the packet's `PacketKind`. The same code parses the packet that an ICMP error quotes.
 
 use aya_ebpf::helpers::generated::bpf_skb_load_bytes;
 use aya_ebpf::programs::TcContext;
@@ -32,8 +32,8 @@ pub enum PacketKind {
     Unreadable,
     /// ARP and neighbour discovery, which always pass because nothing works without them.
     Exempt,
-    /// IGMP, MLD or router solicitation. These also pass without a rule, except from sandboxes, because they can
-    /// carry arbitrary data to a whole network.
+    /// IGMP, MLD or router solicitation. These also pass without a rule, except from sandboxes,
+    /// because they can carry arbitrary data to a whole network.
     Membership,
     /// Never a reply: TCP SYN, ICMP echo request, and all ICMP messages that have no other kind.
     Request,
@@ -73,8 +73,8 @@ pub struct Packet {
     is_quoted: bool,
 }
 
-/// Aligned copy of a header, so that it can be read in whole words. The byte arrays in `network_types` don't
-/// allow that.
+/// Aligned copy of a header, so that it can be read in whole words. The byte arrays in
+/// `network_types` don't allow that.
 #[repr(C, align(8))]
 struct Header([u8; Ipv6Hdr::LEN]);
 
@@ -226,7 +226,8 @@ fn ipv6(ctx: &TcContext, packet: &mut Packet) -> PacketKind {
     );
     packet.flow.local = local;
     packet.flow.remote = remote;
-    // Refuse an IPv4-mapped address (::ffff:0:0/96), which would otherwise match the rules for that IPv4 address.
+    // Refuse an IPv4-mapped address (::ffff:0:0/96), which would otherwise match the rules for that
+    // IPv4 address.
     if packet.flow.remote[0] == 0 && u64::from_be(packet.flow.remote[1]) >> 32 == 0xffff {
         return PacketKind::Unreadable;
     }
@@ -347,8 +348,8 @@ fn icmp(packet: &mut Packet) -> PacketKind {
     }
 }
 
-/// Returns whether a router would forward this outgoing IPv6 packet to the Internet, even though its type claims
-/// that it is link-local neighbour discovery.
+/// Returns whether a router would forward this outgoing IPv6 packet to the Internet, even though
+/// its type claims that it is link-local neighbour discovery.
 #[inline(always)]
 fn leaves_site(packet: &Packet) -> bool {
     let local = u64::from_be(packet.flow.local[0]);

@@ -1,5 +1,5 @@
-//! Looks up the verdict for a connection, in two steps. The remote address is mapped to an identity, and then the
-//! rule set, identity and port are mapped to a verdict.
+//! Looks up the verdict for a connection, in two steps. The remote address is mapped to an
+//! identity, and then the rule set, identity and port are mapped to a verdict.
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use weave_common::ip_bytes;
@@ -65,8 +65,9 @@ fn identify_remote(scratch: &mut Scratch) {
     let owner = scratch.remote.owner;
     let is_egress = scratch.packet.direction == Direction::Egress;
     let is_untrustworthy = if scratch.port.is_secondary == 0 {
-        // Believe that the destination is this host only if the MAC address agrees. Other hosts have some of the same IP
-        // addresses, such as that of Docker's bridge, and the frame goes wherever its MAC address says.
+        // Believe that the destination is this host only if the MAC address agrees. Other hosts
+        // have some of the same IP addresses, such as that of Docker's bridge, and the frame goes
+        // wherever its MAC address says.
         if is_egress {
             owner == AddressIdentity::HOST
                 && scratch.to_mac != scratch.host.mac
@@ -75,11 +76,12 @@ fn identify_remote(scratch: &mut Scratch) {
             owner >= AddressIdentity::SECONDARY
         }
     } else {
-        // A packet from a neighbour can look like the host's after reassembly, so trust it only if its source address is
-        // the host's too.
+        // A packet from a neighbour can look like the host's after reassembly, so trust it only if
+        // its source address is the host's too.
         scratch.is_trusted &= owner == AddressIdentity::HOST;
-        // Don't believe addresses of the weave network on a secondary port. An unattached neighbour on that bridge can use
-        // any of them, and an outgoing packet reaches whatever has that address outside.
+        // Don't believe addresses of the weave network on a secondary port. An unattached neighbour
+        // on that bridge can use any of them, and an outgoing packet reaches whatever has that
+        // address outside.
         owner > AddressIdentity::HOST && owner < AddressIdentity::SECONDARY
     };
 
@@ -155,7 +157,8 @@ fn look_up(scratch: &Scratch, direction: Direction, identity: u32) -> Option<Ver
     POLICY_RULES.get(&key.0).copied()
 }
 
-/// Aligned wrapper for the key of an LPM trie. Without it, the compiler would write the packed `Key` byte by byte.
+/// Aligned wrapper for the key of an LPM trie. Without it, the compiler would write the packed
+/// `Key` byte by byte.
 #[repr(align(8))]
 pub struct Aligned<K>(pub Key<K>);
 
@@ -164,9 +167,10 @@ pub fn full_length_key<K>(key: K) -> Aligned<K> {
     Aligned(Key::new(8 * size_of::<K>() as u32, key))
 }
 
-/// Returns whether the destination is a multicast group that receivers have to join explicitly. That excludes
-/// 224.0.0.1 and the all-nodes, all-routers and solicited-node groups (RFC 4291 section 2.7.1). Interfaces join
-/// those automatically, so packets to them could reach any UDP socket.
+/// Returns whether the destination is a multicast group that receivers have to join explicitly.
+/// That excludes 224.0.0.1 and the all-nodes, all-routers and solicited-node groups (RFC 4291
+/// section 2.7.1). Interfaces join those automatically, so packets to them could reach any UDP
+/// socket.
 #[inline(always)]
 fn is_optional_group(packet: &Packet) -> bool {
     let low = u64::from_be(packet.destination()[1]);

@@ -17,8 +17,8 @@ pub enum Socket {
     Missing,
     /// A TCP listener, or a UDP socket that receives from anybody.
     Listening,
-    /// A TCP socket that has received nothing from the other end yet. It proves little, because any process can create
-    /// one for any address.
+    /// A TCP socket that has received nothing from the other end yet. It proves little, because any
+    /// process can create one for any address.
     Connecting,
     Connected,
 }
@@ -63,7 +63,8 @@ pub fn find(ctx: &TcContext, packet: &Packet, netns_id: i32, tuple: &mut [u64; 5
     }
 }
 
-// TCP and UDP have separate functions, because the verifier lets each instruction read only one type of socket.
+// TCP and UDP have separate functions, because the verifier lets each instruction read only one
+// type of socket.
 
 /// # Safety
 /// `socket` must be the result of a socket lookup, and must not be used afterwards.

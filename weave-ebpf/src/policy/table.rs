@@ -1,8 +1,9 @@
 //! Tables of the flows that network policy has allowed (control.md 6.3).
 //!
-//! Each port's table is a set-associative cache with several levels. Sets are created on first use, so memory grows
-//! with the number of live flows, and a full table evicts only its own entries. Entries are written without a lock.
-//! If two CPUs collide, an entry is lost, and the flow's next packet creates it again.
+//! Each port's table is a set-associative cache with several levels. Sets are created on first use,
+//! so memory grows with the number of live flows, and a full table evicts only its own entries.
+//! Entries are written without a lock. If two CPUs collide, an entry is lost, and the flow's next
+//! packet creates it again.
 
 use aya_ebpf::bindings::BPF_NOEXIST;
 use aya_ebpf::helpers::generated::bpf_map_lookup_elem;
@@ -17,7 +18,8 @@ use super::rules::full_length_key;
 /// Packet whose flow a table operation applies to.
 #[derive(Clone, Copy)]
 pub enum Subject {
-    /// [`Scratch::packet`]. Its entry is valid only while the remote address still belongs to the same container.
+    /// [`Scratch::packet`]. Its entry is valid only while the remote address still belongs to the
+    /// same container.
     Packet = 0,
     /// [`Scratch::related`].
     Related = RELATED as isize,
@@ -47,9 +49,9 @@ pub fn add(scratch: &Scratch, subject: Subject, origin: Direction) {
     policy_table(scratch.job, ADD | subject as u32 | origin as u32);
 }
 
-/// Looks up, renews or adds a flow according to `flags`, and returns 1 if the table has it. This is a global
-/// function, so that the verifier checks it once. Its helpers are inlined to save stack: older kernels round each
-/// function's frame up to 32 bytes, and the fast path leaves only 224.
+/// Looks up, renews or adds a flow according to `flags`, and returns 1 if the table has it. This is
+/// a global function, so that the verifier checks it once. Its helpers are inlined to save stack:
+/// older kernels round each function's frame up to 32 bytes, and the fast path leaves only 224.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn policy_table(job: u32, flags: u32) -> u32 {
@@ -81,8 +83,8 @@ extern "C" fn policy_table(job: u32, flags: u32) -> u32 {
     };
 
     if flags & ADD != 0 {
-        // SAFETY: the source is a valid reference. The read is volatile because a plain copy would compile to a loop
-        // over single bytes.
+        // SAFETY: the source is a valid reference. The read is volatile because a plain copy would
+        // compile to a loop over single bytes.
         state.flow = unsafe { (&raw const packet.flow).read_volatile() };
         state.owner = owner;
         state.is_closing = 0;
@@ -148,8 +150,9 @@ fn make_room(
             return set(key)?.ways.first_mut();
         };
 
-        // Find the earliest expiry without branches, to limit the paths that the verifier must explore. Then search for
-        // its entry again, because the verifier of Linux 5.10 cannot track an index.
+        // Find the earliest expiry without branches, to limit the paths that the verifier must
+        // explore. Then search for its entry again, because the verifier of Linux 5.10 cannot track
+        // an index.
         let oldest = set.ways.iter().fold(i64::from(u32::MAX), |oldest, state| {
             let gap = i64::from(state.expires_s) - oldest;
             oldest + (gap & core::hint::black_box(gap >> 63))
@@ -187,8 +190,9 @@ fn key(scratch: &Scratch, flags: u32, level: u32, hash: u32) -> FlowSetKey {
 #[inline(always)]
 fn set(key: FlowSetKey) -> Option<&'static mut FlowSet> {
     let key = full_length_key(key);
-    // SAFETY: the key has the map's key type. The helper is called directly only because `LpmTrie` has no method that
-    // returns a mutable pointer. The value consists of integers, and stays valid until the program ends.
+    // SAFETY: the key has the map's key type. The helper is called directly only because `LpmTrie`
+    // has no method that returns a mutable pointer. The value consists of integers, and stays valid
+    // until the program ends.
     unsafe {
         let map = (&raw const POLICY_TRACKED).cast_mut().cast();
         bpf_map_lookup_elem(map, (&raw const key).cast())

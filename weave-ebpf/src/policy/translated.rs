@@ -1,8 +1,9 @@
 //! Egress rules on a host that translates destinations ([`Settings::AFTER_NAT`], control.md 6.6).
 //!
-//! A frame for the gateway passes its sender's port unchecked. br_netfilter translates it inside the bridge, and the
-//! rules are applied where it leaves the bridge: at another port, or on its way up to the host. Its source MAC
-//! address identifies the sender. No firewall rule is involved, so a missing rule cannot let a frame through.
+//! A frame for the gateway passes its sender's port unchecked. br_netfilter translates it inside
+//! the bridge, and the rules are applied where it leaves the bridge: at another port, or on its way
+//! up to the host. Its source MAC address identifies the sender. No firewall rule is involved, so a
+//! missing rule cannot let a frame through.
 
 use aya_ebpf::programs::TcContext;
 use weave_common::policy::Direction::Egress;
@@ -13,7 +14,8 @@ use super::parse::PacketKind;
 use super::{EGRESS, LEAVING, rules, settings, verdict};
 use crate::packet::{eth, is_group, priority, set_priority};
 
-/// Returns whether checking the egress rules must be postponed until the packet has been translated.
+/// Returns whether checking the egress rules must be postponed until the packet has been
+/// translated.
 #[inline(never)]
 pub fn is_deferred(ctx: &TcContext, scratch: &Scratch) -> bool {
     scratch.settings.flags & Settings::AFTER_NAT != 0
@@ -25,8 +27,8 @@ pub fn is_deferred(ctx: &TcContext, scratch: &Scratch) -> bool {
         && eth(ctx).and_then(|eth| sender(eth.src_addr)) == Some(scratch.packet.flow.ifindex)
 }
 
-/// Marks a packet for the gateway as either checked or deferred. Replies must be recognised here at the port, because
-/// the flow table has their addresses as they are before translation.
+/// Marks a packet for the gateway as either checked or deferred. Replies must be recognised here at
+/// the port, because the flow table has their addresses as they are before translation.
 #[inline(always)]
 pub fn mark(ctx: &TcContext, scratch: &Scratch, is_reply: bool) {
     let is_checked = is_reply && scratch.packet.kind != PacketKind::Fragment;
@@ -87,7 +89,8 @@ pub fn may_leave(ctx: &TcContext, exit: Exit) -> bool {
 fn unjudged_sender(ctx: &TcContext) -> Option<u32> {
     match priority(ctx) {
         mark::CHECKED | mark::ANSWER | mark::TRACKED => None,
-        // Ignore frames to a group address, because a translated frame always has a unicast destination.
+        // Ignore frames to a group address, because a translated frame always has a unicast
+        // destination.
         other => mark::sender(other)
             .or_else(|| sender(eth(ctx).filter(|eth| !is_group(eth.dst_addr))?.src_addr)),
     }

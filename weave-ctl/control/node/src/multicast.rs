@@ -12,10 +12,10 @@
 //!
 //! A message of IGMP or MLD only tells the daemon which interface to look at
 //! (`weave-ctl/dataplane/reconciler/src/multicast.rs`). Its groups are read from the kernel, in the
-//! container's network namespace (`weave-ctl/kernel/container-net/src/listeners.rs`). A starting daemon
-//! therefore knows all listeners without asking, and there are no queries, timers or suppressed
-//! reports that could lose one. The bridge's own snooping stays off: it would depend on a querier
-//! that any container can replace.
+//! container's network namespace (`weave-ctl/kernel/container-net/src/listeners.rs`). A starting
+//! daemon therefore knows all listeners without asking, and there are no queries, timers or
+//! suppressed reports that could lose one. The bridge's own snooping stays off: it would depend on
+//! a querier that any container can replace.
 //!
 //! Each host gossips one record with all its groups (`weave-ctl/control/node/src/multicast.rs`). A
 //! neighbour needs the groups of all peers whose route leads through it. Floods keep their spanning

@@ -24,8 +24,8 @@
 //! **Probes follow the same route as frames** (docs/reference/underlays.md). On the fast path the
 //! daemon writes them to the VXLAN device, whose BPF program sends them with the same code as
 //! containers' frames. A probe only counts once it has passed the receiver's network stack.
-//! `weave-ctl/kernel/host-net/src/steering.rs` disables stack bypass where it would evade IPsec or a
-//! routing rule.
+//! `weave-ctl/kernel/host-net/src/steering.rs` disables stack bypass where it would evade IPsec or
+//! a routing rule.
 //!
 //! **MTU.** The MTU of a host's containers is chosen at the start ([`mtu`]); hosts may have
 //! different ones. Each pair uses the largest size that both hosts and the path between them

@@ -123,8 +123,8 @@ pub fn merge(
     Ok(backup)
 }
 
-/// Moves the exposed addresses and the services from `old`, the backup, to `current`. Services whose
-/// port is in use are skipped, and so are addresses that are now `taken`.
+/// Moves the exposed addresses and the services from `old`, the backup, to `current`. Services
+/// whose port is in use are skipped, and so are addresses that are now `taken`.
 fn merge_settings(current: &mut StoredState, old: &mut StoredState, taken: &BTreeSet<IpAddr>) {
     for exposed in std::mem::take(&mut old.exposed) {
         match current

@@ -212,7 +212,8 @@ struct SignalHandlers {
     sigterm_reason: ExitReason,
     /// Whether SIGTERM has been received.
     is_terminated: bool,
-    /// Queue for the first password, if the Kubernetes cluster sets one after the daemon has started.
+    /// Queue for the first password, if the Kubernetes cluster sets one after the daemon has
+    /// started.
     password_sender: mpsc::Sender<Password>,
     password_receiver: mpsc::Receiver<Password>,
     /// Password with which the daemon has to start again.

@@ -74,8 +74,8 @@ impl Watchdog {
     }
 
     /// Runs the startup future `work`, and sends heartbeats until the main loop takes over. The
-    /// heartbeats stop if `work` blocks its thread. They continue while it waits for another program,
-    /// because such waits have their own timeouts.
+    /// heartbeats stop if `work` blocks its thread. They continue while it waits for another
+    /// program, because such waits have their own timeouts.
     pub(crate) async fn cover_start<T>(&self, mut work: impl Future<Output = T> + Unpin) -> T {
         self.state
             .send_modify(|state| state.start_deadline = Some(Instant::now() + BUSY_TIMEOUT));
@@ -117,8 +117,8 @@ fn relay(reports: &Receiver<()>, state: &watch::Sender<WatchdogState>, standby: 
             continue;
         }
 
-        // The standby process gets no heartbeat while the main loop is merely busy, so that it takes
-        // over answering Docker and the containers.
+        // The standby process gets no heartbeat while the main loop is merely busy, so that it
+        // takes over answering Docker and the containers.
         if has_report || state.borrow().is_starting() {
             standby.heartbeat();
         }

@@ -102,8 +102,8 @@ impl InstalledServices {
 
     pub(super) async fn read_host(&mut self) -> Result<HostState, NetError> {
         if self.node.started().await.is_err() {
-            // The daemon is stopping and may never have loaded the networks. Never return, so that the
-            // rules stay as they are.
+            // The daemon is stopping and may never have loaded the networks. Never return, so that
+            // the rules stay as they are.
             return std::future::pending().await;
         }
 
@@ -201,8 +201,8 @@ impl InstalledServices {
         }
     }
 
-    /// Returns whether a route leads to the target container, either through the weave bridge or through
-    /// the gateway of a named network. A gateway only reaches containers on this host.
+    /// Returns whether a route leads to the target container, either through the weave bridge or
+    /// through the gateway of a named network. A gateway only reaches containers on this host.
     fn leads_to(&self, path: &underlay::UnderlayPath, target: IpAddr) -> bool {
         let is_gateway = self
             .links
@@ -222,8 +222,8 @@ impl InstalledServices {
             .find(|link| has_address(link, target.ip()));
         let mut routed = Vec::new();
 
-        // These connections are masqueraded, so they need no reply route. On an internal network they
-        // have to be, because it drops replies to addresses outside its subnet.
+        // These connections are masqueraded, so they need no reply route. On an internal network
+        // they have to be, because it drops replies to addresses outside its subnet.
         if service.kind == ServiceDirection::Import
             || service.masquerade
             || self.is_internal(target.ip())

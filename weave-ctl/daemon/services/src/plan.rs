@@ -66,8 +66,8 @@ impl HostState {
         }
     }
 
-    /// Returns the external interfaces on which a service must not accept clients. For a service that
-    /// is bound to one interface, these are all the others; otherwise there are none.
+    /// Returns the external interfaces on which a service must not accept clients. For a service
+    /// that is bound to one interface, these are all the others; otherwise there are none.
     fn shut_interfaces(&self, service: &Service) -> BTreeSet<String> {
         let ListenScope::Interface(named) = &service.listen.place else {
             return BTreeSet::new();
@@ -226,8 +226,8 @@ impl ServicePlanner<'_> {
         address: SocketAddr,
     ) -> Option<NatDestination> {
         let keeps_client = match self.routes.get(&address)? {
-            // An import's clients arrive on the bridge, which never forwards a frame from the overlay
-            // back to the overlay. Only the relay can serve them.
+            // An import's clients arrive on the bridge, which never forwards a frame from the
+            // overlay back to the overlay. Only the relay can serve them.
             TargetRoute::Overlay(_) if self.service.kind == ServiceDirection::Import => {
                 return None;
             }

@@ -51,8 +51,8 @@ pub(super) struct Relay {
     /// Addresses to which new connections go in turn.
     pub(super) targets: watch::Sender<Vec<SocketAddr>>,
     _task: JoinSet<()>,
-    /// Keeps the port open across a restart. The firewall rules that redirect to it outlive the daemon,
-    /// so another program that bound it would receive the service's clients.
+    /// Keeps the port open across a restart. The firewall rules that redirect to it outlive the
+    /// daemon, so another program that bound it would receive the service's clients.
     _claim: SocketClaim,
 }
 

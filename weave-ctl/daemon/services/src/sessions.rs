@@ -24,8 +24,8 @@ pub(super) struct RelaySessionTable<T> {
     sizes: [BTreeMap<RelayClient, usize>; 3],
 }
 
-/// Returns the keys of the three groups that a client belongs to: its service, its /24 or /64 subnet
-/// within that service, and its own address.
+/// Returns the keys of the three groups that a client belongs to: its service, its /24 or /64
+/// subnet within that service, and its own address.
 fn groups(client: RelayClient) -> [RelayClient; 3] {
     let network: IpAddr = match client.address {
         IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() >> 8 << 8).into(),

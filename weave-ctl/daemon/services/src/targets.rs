@@ -187,8 +187,8 @@ impl TargetResolver {
         }
     }
 
-    /// Returns WeaveDNS's answers for a name. Shortly after startup, first waits for records that other
-    /// hosts are still expected to send.
+    /// Returns WeaveDNS's answers for a name. Shortly after startup, first waits for records that
+    /// other hosts are still expected to send.
     async fn lookup_in_weave_dns(
         &self,
         kind: ServiceDirection,
@@ -207,8 +207,9 @@ impl TargetResolver {
         }
 
         let found = self.node.zone().lookup(host, domain);
-        // In a cluster with host keys, an import uses only this host's containers for a name outside the
-        // WeaveDNS domain. Otherwise another host could hijack a name such as `localhost`.
+        // In a cluster with host keys, an import uses only this host's containers for a name
+        // outside the WeaveDNS domain. Otherwise another host could hijack a name such as
+        // `localhost`.
         if kind == ServiceDirection::Import
             && strip_domain(host, domain).is_none()
             && self.has_host_keys()
@@ -224,8 +225,8 @@ impl TargetResolver {
         self.node.zone().read().members.is_some()
     }
 
-    /// Looks up a name that WeaveDNS does not know. The outer error means that no reliable answer is
-    /// available now. The inner error means that the name does not exist.
+    /// Looks up a name that WeaveDNS does not know. The outer error means that no reliable answer
+    /// is available now. The inner error means that the name does not exist.
     async fn lookup_outside_weave_dns(
         &self,
         kind: ServiceDirection,

@@ -160,8 +160,8 @@ pub(crate) struct ResponseBuilder<R> {
     local: LocalDomain,
     rng: R,
     chosen: Vec<ZoneAnswer>,
-    /// Whether the last query should go directly to the upstream servers. Docker's server would either
-    /// just forward it, or wrongly answer with a container of another project.
+    /// Whether the last query should go directly to the upstream servers. Docker's server would
+    /// either just forward it, or wrongly answer with a container of another project.
     pub(crate) bypasses_docker: bool,
     /// External names that must be looked up upstream before the last query can be answered.
     pub(crate) unchecked: Vec<OutsideName>,
@@ -182,8 +182,8 @@ impl<R: Rng> ResponseBuilder<R> {
         }
     }
 
-    /// Writes the response to `out`, replacing its content. `out` stays empty for `Forward`, `Delay`
-    /// and `Ignore`.
+    /// Writes the response to `out`, replacing its content. `out` stays empty for `Forward`,
+    /// `Delay` and `Ignore`.
     pub(crate) fn answer(
         &mut self,
         request: &[u8],
@@ -209,7 +209,8 @@ impl<R: Rng> ResponseBuilder<R> {
         }
 
         match Query::read(request) {
-            // Right after startup the clients' subnets are unknown too, so wait instead of refusing.
+            // Right after startup the clients' subnets are unknown too, so wait instead of
+            // refusing.
             Ok(_) if matches!(zone.gaps, ZoneGaps::Everything) => QueryVerdict::Delay,
             Ok(query) if query.header.flags & wire::QR == 0 => {
                 put_head(out, query.header, query.question, rcode::REFUSED);
@@ -293,8 +294,9 @@ impl<R: Rng> ResponseBuilder<R> {
 
         let rivals = outside.rivals(zone, wanted, querier, rules, &self.chosen);
         if !rivals.unchecked.is_empty() {
-            // If a container on this host has the name, Docker's server would answer with that container.
-            // Ask the upstream servers directly whether the name also exists outside the cluster.
+            // If a container on this host has the name, Docker's server would answer with that
+            // container. Ask the upstream servers directly whether the name also exists outside the
+            // cluster.
             self.bypasses_docker = zone.containers.has_name(wanted.head);
             self.unchecked = rivals.unchecked;
             return AnswerSource::Undecided;

@@ -66,8 +66,8 @@ pub(crate) struct ResponseCache {
 impl ResponseCache {
     /// Stores a response if it may be cached.
     pub(crate) fn put(&mut self, key: Key, answer: &Arc<[u8]>, now: u64) {
-        /// Maximum length of a key, in bytes. Keys can stay in `order` after their entry is gone, where
-        /// [`MAX_BYTES`] no longer accounts for them.
+        /// Maximum length of a key, in bytes. Keys can stay in `order` after their entry is gone,
+        /// where [`MAX_BYTES`] no longer accounts for them.
         const MAX_KEY: usize = 512;
 
         if key.len() > MAX_KEY {
@@ -89,8 +89,8 @@ impl ResponseCache {
         self.order.push_back((key.clone(), self.number));
         self.entries.insert(key, entry);
 
-        // Evict the oldest entries while the cache is too large. Keys of removed entries stay in `order`
-        // until they reach its front, so also limit its length.
+        // Evict the oldest entries while the cache is too large. Keys of removed entries stay in
+        // `order` until they reach its front, so also limit its length.
         while self.bytes > MAX_BYTES || self.order.len() > 2 * self.entries.len() + 16 {
             let Some((key, number)) = self.order.pop_front() else {
                 break;

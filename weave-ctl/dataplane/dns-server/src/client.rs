@@ -23,8 +23,8 @@ const ATTEMPTS: usize = 3;
 /// Effect of a container's query on WeaveDNS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LookupMode {
-    /// The query acts like one from a program in the container: the addresses in the answer are allowed
-    /// if an egress rule names them, and the lookup appears in `weave flows`.
+    /// The query acts like one from a program in the container: the addresses in the answer are
+    /// allowed if an egress rule names them, and the lookup appears in `weave flows`.
     Real,
     /// The query has no effect, provided that a [`crate::dry_run::DryRun`] exists.
     DryRun,

@@ -55,8 +55,8 @@ pub struct SecondaryClient {
     pub interface: u32,
     /// Address of the same container on a weave network.
     pub weave_address: Ipv4Addr,
-    /// Whether the interface is known to lead to the outside. For Docker's own networks, that comes from
-    /// Docker's description of the network instead.
+    /// Whether the interface is known to lead to the outside. For Docker's own networks, that comes
+    /// from Docker's description of the network instead.
     #[serde(default)]
     pub is_exit: bool,
 }
@@ -150,9 +150,9 @@ impl ClientNetworks {
             || (arrival.source.is_loopback() && arrival.is_through(LOOPBACK_INTERFACE))
     }
 
-    /// Returns the client for a query that `identify` has rejected. If the source address belongs to a
-    /// local container or to the host, it is forged, and is replaced so that the sender cannot resolve
-    /// names as that container.
+    /// Returns the client for a query that `identify` has rejected. If the source address belongs
+    /// to a local container or to the host, it is forged, and is replaced so that the sender cannot
+    /// resolve names as that container.
     fn stranger(&self, arrival: &QueryArrival) -> DnsClient {
         let is_forged =
             self.is_nearby(arrival.source) || self.secondary.contains_key(&arrival.source);

@@ -22,8 +22,8 @@ pub(crate) enum QuerySender {
     /// A query to the host's server: its source address, and the earliest time at which it can have
     /// arrived.
     At(IpAddr, Instant),
-    /// A query to a server inside a container: the container's weave address if known, and the time at
-    /// which that server started.
+    /// A query to a server inside a container: the container's weave address if known, and the time
+    /// at which that server started.
     Inside(Option<IpAddr>, Instant),
 }
 
@@ -41,11 +41,11 @@ pub(crate) enum QueryAdmission {
 pub(crate) struct RestrictedClient {
     pub(crate) address: IpAddr,
     pub(crate) rules: Arc<NameRules>,
-    /// A name in the client's rules that resolves to the same containers as the queried name. Only set
-    /// if the rules do not list the queried name itself.
+    /// A name in the client's rules that resolves to the same containers as the queried name. Only
+    /// set if the rules do not list the queried name itself.
     pub(crate) synonym: Option<String>,
-    /// Lock that lets only one of the client's queries at a time wait for its addresses to be allowed
-    /// in the kernel.
+    /// Lock that lets only one of the client's queries at a time wait for its addresses to be
+    /// allowed in the kernel.
     pub(crate) turn: Arc<Mutex<()>>,
 }
 
@@ -59,14 +59,14 @@ pub(crate) struct DnsClientTable {
     turns: BTreeMap<u32, Arc<Mutex<()>>>,
     /// Time at which each address was last taken from a restricted port.
     vacated: BTreeMap<IpAddr, Instant>,
-    /// Time before which `vacated` is incomplete. An older query from an address that no port has now
-    /// may come from a container that has ended, so it is not answered.
+    /// Time before which `vacated` is incomplete. An older query from an address that no port has
+    /// now may come from a container that has ended, so it is not answered.
     horizon: Option<Instant>,
 }
 
 impl DnsClientTable {
-    /// Creates an empty table. With `awaits_policy`, an earlier daemon has left egress rules behind, and
-    /// all queries wait until `set` provides them.
+    /// Creates an empty table. With `awaits_policy`, an earlier daemon has left egress rules
+    /// behind, and all queries wait until `set` provides them.
     pub(crate) fn new(awaits_policy: bool) -> Self {
         Self {
             current: (!awaits_policy).then(Clients::new),
@@ -150,8 +150,9 @@ impl DnsClientTable {
                     Some(address) => self.vacated.get(&address),
                     None => self.vacated.values().max(),
                 };
-                // The container is attached but has no port in the table, so the port is either not reported
-                // yet or already deleted. Make the query wait if that port could have rules.
+                // The container is attached but has no port in the table, so the port is either not
+                // reported yet or already deleted. Make the query wait if that port could have
+                // rules.
                 if self.has_restricted || vacated >= Some(&started) {
                     QueryAdmission::Unknown
                 } else {

@@ -48,9 +48,9 @@ impl Drop for DryRun<'_> {
 }
 
 impl DnsServerState {
-    /// Returns a name in `rules` that resolves to all the containers that `name` resolves to. A rule has
-    /// to cover such synonyms, because one container has several names: its service, its aliases and
-    /// its own name.
+    /// Returns a name in `rules` that resolves to all the containers that `name` resolves to. A
+    /// rule has to cover such synonyms, because one container has several names: its service, its
+    /// aliases and its own name.
     pub(crate) fn listed_synonym(
         &self,
         querier: DnsClient,
@@ -80,8 +80,8 @@ impl DnsServerState {
             .collect()
     }
 
-    /// Returns the addresses that `querier` gets for a name in the cluster, once for each spelling of
-    /// the name (with and without the local domain).
+    /// Returns the addresses that `querier` gets for a name in the cluster, once for each spelling
+    /// of the name (with and without the local domain).
     fn resolve_locally(
         &self,
         querier: DnsClient,
@@ -102,8 +102,8 @@ impl DnsServerState {
 
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let mut all = Vec::new();
-        // Only a name without a dot is also tried in the local domain. Otherwise a container `example`
-        // in another host's project `dev` could pose as `example.dev`.
+        // Only a name without a dot is also tried in the local domain. Otherwise a container
+        // `example` in another host's project `dev` could pose as `example.dev`.
         for name in self.egress.spellings(name) {
             let Some(encoded) = zone::wire(&name) else {
                 continue;
@@ -144,8 +144,8 @@ impl DnsServerHandle {
         DryRun(runs)
     }
 
-    /// Returns the addresses that the container at `client` gets for a name in the cluster. Each address
-    /// is listed under every name by which the container's rules may refer to it.
+    /// Returns the addresses that the container at `client` gets for a name in the cluster. Each
+    /// address is listed under every name by which the container's rules may refer to it.
     #[must_use]
     pub fn resolve_locally(
         &self,
@@ -183,8 +183,8 @@ impl DnsServerHandle {
             .to_vec()
     }
 
-    /// Resolves a name with the upstream servers of the container at `client`. Returns one address, IPv4
-    /// if there is one.
+    /// Resolves a name with the upstream servers of the container at `client`. Returns one address,
+    /// IPv4 if there is one.
     pub async fn resolve_outside(&self, client: IpAddr, name: &str) -> Option<IpAddr> {
         let mut upstream = Arc::clone(self.0.upstream(true));
         let chosen = self.chosen_servers(client);

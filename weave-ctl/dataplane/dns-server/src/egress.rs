@@ -1,8 +1,8 @@
 //! Queries of containers with egress rules (control.md 6.10).
 //!
 //! A response is delayed until the kernel allows the container to reach its addresses, so the first
-//! packet to them is never denied. `DnsEgress` requests that with an `EgressOpening`. A sandbox is a
-//! container that may only resolve the names in its rules. Its queries are stripped down to the
+//! packet to them is never denied. `DnsEgress` requests that with an `EgressOpening`. A sandbox is
+//! a container that may only resolve the names in its rules. Its queries are stripped down to the
 //! question before they go to an upstream server, so they cannot carry other data out.
 
 use std::net::IpAddr;
@@ -35,7 +35,8 @@ pub struct EgressOpening {
 }
 
 impl EgressOpening {
-    /// Lets the delayed response go to the client if `result` is `Ok`, and otherwise fails the query.
+    /// Lets the delayed response go to the client if `result` is `Ok`, and otherwise fails the
+    /// query.
     pub fn finish(self, result: Result<(), String>) {
         match result {
             Ok(()) => drop(self.done.send(())),
@@ -87,8 +88,8 @@ impl DnsEgress {
         self.clients.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the spellings under which a rule may list a name. A name with a single label is equivalent
-    /// to the same label in the local domain.
+    /// Returns the spellings under which a rule may list a name. A name with a single label is
+    /// equivalent to the same label in the local domain.
     pub(crate) fn spellings(&self, name: String) -> Vec<String> {
         match strip_domain(&name, &self.domain) {
             Some(short) if !short.contains('.') => vec![short.to_owned(), name],
@@ -97,8 +98,8 @@ impl DnsEgress {
         }
     }
 
-    /// Checks a sandbox's query against the names in its rules. Returns the query stripped of everything
-    /// but its question. `search` contains the client's search domains.
+    /// Checks a sandbox's query against the names in its rules. Returns the query stripped of
+    /// everything but its question. `search` contains the client's search domains.
     ///
     /// # Errors
     /// Returns the response to send if the name is not listed. It is NXDOMAIN, so that the client's
@@ -151,9 +152,9 @@ impl DnsEgress {
         spellings.iter().any(|name| rules.may_resolve(name))
     }
 
-    /// Returns the name that `weave flows` shows for a refused query. Returns `None` for queries that the
-    /// application did not ask for, such as those that a resolver makes while trying its search domains
-    /// for a listed name.
+    /// Returns the name that `weave flows` shows for a refused query. Returns `None` for queries
+    /// that the application did not ask for, such as those that a resolver makes while trying its
+    /// search domains for a listed name.
     fn missing_name<'a>(
         &self,
         rules: &NameRules,
@@ -179,14 +180,14 @@ impl DnsEgress {
             return Some(written);
         }
 
-        // A container can choose its own search domains, so listing a short name does not allow that
-        // name within them. Report the full name, which is what a rule would have to list.
+        // A container can choose its own search domains, so listing a short name does not allow
+        // that name within them. Report the full name, which is what a rule would have to list.
         let needs_full_name = !written.contains('.') && !is_container(written);
         needs_full_name.then_some(name)
     }
 
-    /// If a rule names the queried domain, asks for the addresses in the response to be allowed, and
-    /// waits until they are. On failure, replaces the response with SERVFAIL.
+    /// If a rule names the queried domain, asks for the addresses in the response to be allowed,
+    /// and waits until they are. On failure, replaces the response with SERVFAIL.
     pub(crate) async fn open(
         &self,
         client: &RestrictedClient,
@@ -222,7 +223,8 @@ impl DnsEgress {
         };
 
         let opened = async {
-            // Queue at most one request per container, so that a busy container cannot starve the others.
+            // Queue at most one request per container, so that a busy container cannot starve the
+            // others.
             let _turn = client.turn.lock().await;
             self.opener.get()?.send(opening).ok()?;
             is_done.await.ok()
@@ -246,8 +248,8 @@ impl DnsEgress {
         }
     }
 
-    /// Returns the queried name and the parsed response. Returns `None` if the response contains neither
-    /// addresses nor service records, or if the query belongs to a dry run.
+    /// Returns the queried name and the parsed response. Returns `None` if the response contains
+    /// neither addresses nor service records, or if the query belongs to a dry run.
     fn read(&self, request: &[u8], response: &[u8]) -> Option<(String, DnsResponse)> {
         if self.dry_runs.include(request) {
             return None;

@@ -1,9 +1,9 @@
 //! DNS inside a container while the daemon doesn't answer (control.md 8.7).
 //!
 //! Queries go to Docker's server, which knows external names and this host's containers. It doesn't
-//! know the containers of other hosts, so its negative responses and its answers for short names may
-//! be wrong. Those queries wait for the daemon for a limited time. After that, Docker's answer is
-//! passed on, but a negative response becomes SERVFAIL, which resolvers treat as temporary.
+//! know the containers of other hosts, so its negative responses and its answers for short names
+//! may be wrong. Those queries wait for the daemon for a limited time. After that, Docker's answer
+//! is passed on, but a negative response becomes SERVFAIL, which resolvers treat as temporary.
 //!
 //! States of a socket's relay: *expecting* the daemon until the deadline; *overdue* after it, when
 //! no query waits; *handed back* once the daemon returns, when waiting queries go to it and the

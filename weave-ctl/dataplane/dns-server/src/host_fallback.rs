@@ -46,8 +46,8 @@ pub struct HostFallbackSettings {
     /// Clients that get no answer, because only the daemon knows which names they may resolve.
     #[serde(default)]
     pub(crate) sandboxes: Vec<IpAddr>,
-    /// Subnets of internal networks. Their containers get no answer either, whichever of their addresses
-    /// they query from.
+    /// Subnets of internal networks. Their containers get no answer either, whichever of their
+    /// addresses they query from.
     #[serde(default)]
     pub(crate) internal_subnets: Vec<IpNetwork>,
     pub(crate) resolv_conf: Option<PathBuf>,

@@ -1,6 +1,6 @@
 //! Records the external names that each container has recently resolved. They are used to label
-//! flows with domain names, and to keep existing connections working when a container gets its first
-//! rule that allows them by name.
+//! flows with domain names, and to keep existing connections working when a container gets its
+//! first rule that allows them by name.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -32,7 +32,8 @@ struct LookupHistory {
 
 #[derive(Default)]
 struct ClientLookups {
-    /// Each resolved name and address, with the serial number of the latest lookup that returned it.
+    /// Each resolved name and address, with the serial number of the latest lookup that returned
+    /// it.
     resolved: HashMap<NameResolution, u64>,
     /// Number of queries for each name that is not reported yet.
     unreported: BTreeMap<(String, QueryFate), u64>,
@@ -108,8 +109,8 @@ impl RecentLookups {
         self.has_unreported.notify_one();
     }
 
-    /// Returns the results of the lookups from this address, oldest first. A container may query from
-    /// any of its addresses, so ask for each of them.
+    /// Returns the results of the lookups from this address, oldest first. A container may query
+    /// from any of its addresses, so ask for each of them.
     #[must_use]
     pub fn resolved_by(&self, client: IpAddr) -> Vec<NameResolution> {
         let state = lock(&self.state);
@@ -132,9 +133,9 @@ impl RecentLookups {
         lock(&self.state).serial
     }
 
-    /// Returns the names that resolved to `server` for the container with the addresses `own`. These are
-    /// the names from lookups with a serial number above `since`, or else from the latest lookup. There
-    /// can be several, because sites may share an address.
+    /// Returns the names that resolved to `server` for the container with the addresses `own`.
+    /// These are the names from lookups with a serial number above `since`, or else from the latest
+    /// lookup. There can be several, because sites may share an address.
     #[must_use]
     pub fn names_of(&self, own: &[IpAddr], server: IpAddr, since: u64) -> Vec<NameResolution> {
         let state = lock(&self.state);

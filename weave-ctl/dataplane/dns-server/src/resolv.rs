@@ -94,8 +94,8 @@ impl ResolvConf {
         }
     }
 
-    /// Sets the addresses at which the firewall redirects port 53 to this server. They count as this
-    /// server's own only while no other server listens there.
+    /// Sets the addresses at which the firewall redirects port 53 to this server. They count as
+    /// this server's own only while no other server listens there.
     pub(crate) fn set_redirected_addresses(&mut self, redirected: Vec<Ipv4Addr>) {
         if redirected != self.redirected {
             self.redirected = redirected;
@@ -141,8 +141,8 @@ impl ResolvConf {
         changed
     }
 
-    /// Returns whether the firewall redirects queries for this address to this server. It does not if
-    /// another server listens there.
+    /// Returns whether the firewall redirects queries for this address to this server. It does not
+    /// if another server listens there.
     fn is_redirected_here(&self, ip: IpAddr) -> bool {
         self.redirected
             .iter()

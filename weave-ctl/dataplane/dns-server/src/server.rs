@@ -59,9 +59,9 @@ pub enum DnsListenMode {
     /// is free there. Listening on 0.0.0.0 instead would keep other DNS servers from running on
     /// this host.
     Follow(u16),
-    /// This port on the same addresses as `Follow`. Firewall rules redirect queries for port 53 to it,
-    /// unless another server listens there. The server also listens on the loopback address, where the
-    /// host queries it directly.
+    /// This port on the same addresses as `Follow`. Firewall rules redirect queries for port 53 to
+    /// it, unless another server listens there. The server also listens on the loopback address,
+    /// where the host queries it directly.
     Redirected(u16),
 }
 
@@ -106,8 +106,8 @@ pub struct Config {
     pub resolv_conf: Option<PathBuf>,
     /// Port of the upstream servers.
     pub upstream_port: u16,
-    /// Whether an earlier daemon has left egress rules behind. If so, the queries of containers wait
-    /// until [`DnsServerHandle::set_clients`] has provided those rules.
+    /// Whether an earlier daemon has left egress rules behind. If so, the queries of containers
+    /// wait until [`DnsServerHandle::set_clients`] has provided those rules.
     pub awaits_policy: bool,
 }
 
@@ -158,15 +158,16 @@ pub(crate) struct DnsServerState {
     started: Instant,
     pub(super) outside: Arc<OutsideNames>,
     pub(super) egress: Arc<DnsEgress>,
-    /// Upstream servers that the user has configured with `--dns`, if this server runs in a sandbox.
+    /// Upstream servers that the user has configured with `--dns`, if this server runs in a
+    /// sandbox.
     chosen: OnceLock<Arc<Upstream>>,
     pub(super) counters: Arc<QueryCounters>,
     /// Quota of queries that wait for upstream servers.
     pub(super) pending: Arc<Quota>,
     /// Quota of queries that wait for the zone.
     pub(super) delayed: Arc<Quota>,
-    /// Limit on the processor time spent on a container's queries. `None` for the server at the host's
-    /// addresses, which has its own thread.
+    /// Limit on the processor time spent on a container's queries. `None` for the server at the
+    /// host's addresses, which has its own thread.
     budget: Option<CpuBudget>,
     /// Buffers shared by all servers inside containers.
     pub(super) responder: Arc<Mutex<Responder>>,
@@ -209,8 +210,9 @@ impl DnsServerState {
         self.inside.is_some() && Arc::ptr_eq(upstream, &self.upstream)
     }
 
-    /// Returns the upstream servers for a client with egress rules. Docker's server is avoided where
-    /// possible, because it may forward through the container's own interface, where the rules apply.
+    /// Returns the upstream servers for a client with egress rules. Docker's server is avoided
+    /// where possible, because it may forward through the container's own interface, where the
+    /// rules apply.
     pub(super) fn upstream_for(
         &self,
         client: &RestrictedClient,
@@ -245,7 +247,8 @@ impl DnsServerState {
         match querier {
             DnsClient::Host => QueryAdmission::Unrestricted,
             // Check the source address first, and then the container's weave address. A secondary
-            // interface may be reported later than the weave interface, and must not escape the rules.
+            // interface may be reported later than the weave interface, and must not escape the
+            // rules.
             DnsClient::Address(address) => {
                 match clients.admit(QuerySender::At(arrival.source.into(), arrival.time)) {
                     QueryAdmission::Unrestricted if address != arrival.source => {
@@ -261,8 +264,8 @@ impl DnsServerState {
         }
     }
 
-    /// Like [`ResponseBuilder::answer`], but returns `Hold` for clients with egress rules and for queries
-    /// that go to Docker's server. The caller then passes them to `held::answer`.
+    /// Like [`ResponseBuilder::answer`], but returns `Hold` for clients with egress rules and for
+    /// queries that go to Docker's server. The caller then passes them to `held::answer`.
     pub(super) fn answer(
         &self,
         builder: &mut ResponseBuilder<impl rand::Rng>,
@@ -320,8 +323,8 @@ impl DnsServerState {
         }
     }
 
-    /// Waits briefly until the container in which this server runs is known. A container's first process
-    /// can send queries before Docker has reported that the container has started.
+    /// Waits briefly until the container in which this server runs is known. A container's first
+    /// process can send queries before Docker has reported that the container has started.
     pub(super) async fn wait_until_identified(&self) {
         if let Some((_, querier)) = &self.inside {
             let mut querier = querier.clone();
@@ -346,8 +349,8 @@ impl DnsServerState {
 pub struct DnsServerHandle(pub(crate) Arc<DnsServerState>);
 
 impl DnsServerHandle {
-    /// Returns the names, in wire format, that Docker's server must not resolve for a container. It does
-    /// not separate Compose projects, so it could answer with the wrong container.
+    /// Returns the names, in wire format, that Docker's server must not resolve for a container. It
+    /// does not separate Compose projects, so it could answer with the wrong container.
     #[must_use]
     pub fn unsafe_with_docker(&self, querier: DnsClient) -> Vec<Vec<u8>> {
         self.0
@@ -356,9 +359,9 @@ impl DnsServerHandle {
             .unsafe_with_docker(querier, &self.0.local.domain)
     }
 
-    /// Returns the address that the status shows and that containers should query. Unless the user has
-    /// configured one, that is the address of Docker's bridge if the server answers there, and otherwise
-    /// 0.0.0.0.
+    /// Returns the address that the status shows and that containers should query. Unless the user
+    /// has configured one, that is the address of Docker's bridge if the server answers there, and
+    /// otherwise 0.0.0.0.
     #[must_use]
     pub fn address(&self) -> SocketAddrV4 {
         let port = match self.0.listen {
@@ -387,8 +390,8 @@ impl DnsServerHandle {
         }
     }
 
-    /// Returns the host addresses at which containers would query this server, but where another program
-    /// uses the DNS port.
+    /// Returns the host addresses at which containers would query this server, but where another
+    /// program uses the DNS port.
     #[must_use]
     pub fn taken_addresses(&self) -> Vec<Ipv4Addr> {
         let listeners = lock(&self.0.listeners);
@@ -408,8 +411,8 @@ impl DnsServerHandle {
             return given.port() == PORT && [ip, Ipv4Addr::UNSPECIFIED].contains(given.ip());
         }
 
-        // On the weave bridge, queries reach this server even if another one listens on 0.0.0.0, so it
-        // is enough to have a listener at the address.
+        // On the weave bridge, queries reach this server even if another one listens on 0.0.0.0, so
+        // it is enough to have a listener at the address.
         let is_exposed = self
             .0
             .networks()
@@ -444,15 +447,15 @@ impl DnsServerHandle {
         }
     }
 
-    /// Sets the channel on which the server asks for resolved addresses to be allowed for a container
-    /// with egress rules. Only the first call has an effect.
+    /// Sets the channel on which the server asks for resolved addresses to be allowed for a
+    /// container with egress rules. Only the first call has an effect.
     pub fn set_opener(&self, opener: mpsc::UnboundedSender<EgressOpening>) {
         self.0.egress.opener.get_or_init(|| opener);
     }
 
-    /// Returns whether this host would query `server` on behalf of the container at `client` if that
-    /// container had egress rules. Without rules, Docker's DNS server may query it from inside the
-    /// container.
+    /// Returns whether this host would query `server` on behalf of the container at `client` if
+    /// that container had egress rules. Without rules, Docker's DNS server may query it from inside
+    /// the container.
     #[must_use]
     pub fn would_forward(&self, client: IpAddr, server: SocketAddr) -> bool {
         self.0.upstream.servers().contains(&server)
@@ -476,8 +479,8 @@ impl DnsServerHandle {
             .any(|address| *address.ip() == ip && !self.yields_to_other_server(address))
     }
 
-    /// Returns whether the queries for port 53 go to another server instead of being redirected to the
-    /// listener at `address`.
+    /// Returns whether the queries for port 53 go to another server instead of being redirected to
+    /// the listener at `address`.
     fn yields_to_other_server(&self, address: SocketAddrV4) -> bool {
         self.0.listen.redirects_to(address) && other_servers::listen_at(*address.ip())
     }
@@ -606,9 +609,9 @@ impl DnsServerHandle {
         self.notify_observer();
     }
 
-    /// Registers `notify`, which receives the settings for the standby process's DNS fallback after each
-    /// [`DnsServerHandle::set_addresses`]. `config` must be the configuration with which the server was
-    /// started. Only the first call has an effect.
+    /// Registers `notify`, which receives the settings for the standby process's DNS fallback after
+    /// each [`DnsServerHandle::set_addresses`]. `config` must be the configuration with which the
+    /// server was started. Only the first call has an effect.
     pub fn observe(
         &self,
         config: Config,
@@ -654,8 +657,8 @@ impl DnsServerHandle {
 }
 
 impl DnsServerState {
-    /// Enables receive timestamps on the UDP sockets, but only if egress rules need them, because the
-    /// kernel then timestamps every packet of the host.
+    /// Enables receive timestamps on the UDP sockets, but only if egress rules need them, because
+    /// the kernel then timestamps every packet of the host.
     fn record_arrival_times(&self, listeners: &Listeners) {
         if !self.egress.clients().needs_arrival_times() {
             return;
@@ -706,8 +709,8 @@ impl DnsServerState {
             let address = SocketAddrV4::new(ip, port);
             let mut started = Listener::start(self, address);
             if started.is_err() && self.listen.redirects_to(address) {
-                // A local user may have bound the redirected port at this new address first. Fall back to
-                // port 53, so that containers still have DNS.
+                // A local user may have bound the redirected port at this new address first. Fall
+                // back to port 53, so that containers still have DNS.
                 started = Listener::start(self, SocketAddrV4::new(ip, PORT));
             }
 

@@ -58,8 +58,8 @@ pub(crate) struct OutsideRivals {
     pub(crate) unchecked: Vec<OutsideName>,
 }
 
-/// Cache that records which outside names exist, among those that the clients of one server may have
-/// meant.
+/// Cache that records which outside names exist, among those that the clients of one server may
+/// have meant.
 pub(crate) struct OutsideNames {
     /// Source of this host's search list; `None` if nothing is checked.
     host: Option<Arc<Upstream>>,
@@ -85,8 +85,8 @@ impl OutsideNames {
         }
     }
 
-    /// Returns the outside names that `answers` would shadow without permission: whether any of them is
-    /// known to exist, and which still have to be checked.
+    /// Returns the outside names that `answers` would shadow without permission: whether any of
+    /// them is known to exist, and which still have to be checked.
     pub(crate) fn rivals(
         &self,
         zone: &Zone,
@@ -104,8 +104,8 @@ impl OutsideNames {
 
         let mut names = self.hidden_names(zone, wanted, querier, answers);
 
-        // Skip the names that the client's rules forbid. It cannot have meant them, and checking them
-        // would leak them to an upstream server.
+        // Skip the names that the client's rules forbid. It cannot have meant them, and checking
+        // them would leak them to an upstream server.
         if let Some(rules) = rules {
             names.retain(|outside| {
                 rules.may_resolve(&outside.name) && rules.denial_of(&outside.name).is_none()
@@ -125,8 +125,8 @@ impl OutsideNames {
         }
     }
 
-    /// Returns the outside names that the querier's resolver would try if the zone did not answer. Only
-    /// considers answers from hosts without a grant to shadow the name.
+    /// Returns the outside names that the querier's resolver would try if the zone did not answer.
+    /// Only considers answers from hosts without a grant to shadow the name.
     fn hidden_names(
         &self,
         zone: &Zone,
@@ -145,8 +145,8 @@ impl OutsideNames {
             return Vec::new();
         }
 
-        // Assume that a container which queries the host's address has the local domain in its search
-        // list. It gets that from its host name, or from `attach`.
+        // Assume that a container which queries the host's address has the local domain in its
+        // search list. It gets that from its host name, or from `attach`.
         let domain = wire::text(wanted.domain);
         let search = self.search_list(zone, querier);
         let searches_domain = search.domains.contains(&domain)
@@ -195,8 +195,8 @@ impl OutsideNames {
             .map(|server| server.ip())
     }
 
-    /// Returns the search list of a querier. If that is unknown, returns the host's domains, because
-    /// container runtimes copy them.
+    /// Returns the search list of a querier. If that is unknown, returns the host's domains,
+    /// because container runtimes copy them.
     pub(crate) fn search_list(&self, zone: &Zone, querier: DnsClient) -> SearchList {
         if let Some(known) = zone.containers.search_list(querier) {
             return known.clone();
@@ -230,8 +230,8 @@ impl OutsideNames {
 
     async fn update(self: Arc<Self>, name: OutsideName, upstream: Arc<Upstream>) {
         let asked = Instant::now();
-        // Acquire the permit before the timeout starts, so that queueing does not make a name count as
-        // missing.
+        // Acquire the permit before the timeout starts, so that queueing does not make a name count
+        // as missing.
         let _permit = self.checks.acquire().await;
         if lock(&self.known)
             .get(&name)
@@ -276,7 +276,8 @@ fn ends_in_compose_network(name: &str) -> bool {
 }
 
 /// Returns whether a name has addresses of its own; `None` if no server answers. A match with a
-/// wildcard record in a search domain does not count, or it would override every name in the cluster.
+/// wildcard record in a search domain does not count, or it would override every name in the
+/// cluster.
 async fn exists(name: &OutsideName, upstream: &Upstream) -> Option<bool> {
     if name.is_reserved() {
         return Some(true);

@@ -14,8 +14,8 @@ use super::upstream::{IN_CONTAINER_ADDRESS, lock};
 use weave_netlink::Netns;
 
 /// Time for which a socket may be reused. Creating a socket costs more than the rest of a query, so
-/// reuse is worthwhile. The time is short and a socket serves one query at a time, so its port stays
-/// unpredictable.
+/// reuse is worthwhile. The time is short and a socket serves one query at a time, so its port
+/// stays unpredictable.
 const MAX_AGE: Duration = Duration::from_secs(1);
 /// Maximum number of idle sockets.
 const MAX_IDLE: usize = 64;
@@ -95,14 +95,15 @@ impl SocketPool {
         })
     }
 
-    /// Makes a connected socket drop packets that arrive on container bridges, except on the bridge that
-    /// leads to its server. Otherwise a container could forge a response and poison the cache for all
-    /// other containers.
+    /// Makes a connected socket drop packets that arrive on container bridges, except on the bridge
+    /// that leads to its server. Otherwise a container could forge a response and poison the cache
+    /// for all other containers.
     fn shield(&self, socket: &UdpSocket, server: SocketAddr) -> io::Result<()> {
         let source = socket.local_addr()?.ip();
 
-        // A server at an address of this host needs no filter, because the kernel drops packets that
-        // forge such a source. It may also be a container's published port, which replies over a bridge.
+        // A server at an address of this host needs no filter, because the kernel drops packets
+        // that forge such a source. It may also be a container's published port, which replies over
+        // a bridge.
         if source == server.ip() || source.is_loopback() {
             return Ok(());
         }

@@ -191,8 +191,8 @@ pub(crate) fn arrival_of(stream: &TcpStream, source: Ipv4Addr) -> io::Result<Que
     })
 }
 
-/// Returns when a connection was established, which may be long before it was accepted. This uses the
-/// time since data was last sent, so it only works before the first response.
+/// Returns when a connection was established, which may be long before it was accepted. This uses
+/// the time since data was last sent, so it only works before the first response.
 fn established_at(stream: &TcpStream) -> io::Result<std::time::Instant> {
     /// Longest tick of the kernel's clock. The reported age can be too small by up to this much.
     const TICK: Duration = Duration::from_millis(10);

@@ -66,8 +66,8 @@ pub(crate) type Reply = Option<Arc<[u8]>>;
 pub(crate) struct Upstream {
     resolv: Mutex<ResolvConf>,
     timeout: Duration,
-    /// Response cache; `None` for the servers of a single container. Docker's server gives its records a
-    /// TTL of ten minutes although they change sooner, so they must not be cached.
+    /// Response cache; `None` for the servers of a single container. Docker's server gives its
+    /// records a TTL of ten minutes although they change sooner, so they must not be cached.
     cache: Option<Mutex<ResponseCache>>,
     sockets: SocketPool,
     started: Instant,
@@ -137,8 +137,8 @@ impl Upstream {
         lock(&self.resolv).set_redirected_addresses(redirected);
     }
 
-    /// Sets the container bridges on which responses are dropped as possibly forged, unless the queried
-    /// server is behind that bridge.
+    /// Sets the container bridges on which responses are dropped as possibly forged, unless the
+    /// queried server is behind that bridge.
     pub(crate) fn set_unchecked_bridges(&self, bridges: BridgeAddresses) {
         *lock(&self.sockets.unchecked_bridges) = bridges;
     }
@@ -228,7 +228,8 @@ impl Upstream {
         let mut silent = lock(&self.silent);
         silent.retain(|_, since| since.elapsed() < SILENT_FOR);
 
-        // Shorten the head start if necessary, so that even the last server is asked before the timeout.
+        // Shorten the head start if necessary, so that even the last server is asked before the
+        // timeout.
         let head_start =
             HEAD_START.min(self.timeout / u32::try_from(servers.len().max(1)).unwrap_or(u32::MAX));
         let mut attempts = VecDeque::new();
@@ -348,8 +349,8 @@ impl Upstream {
     }
 }
 
-/// Sleeps until `time`, or returns at once if that has passed. Tokio's timer alone would wait for the
-/// next full millisecond even then.
+/// Sleeps until `time`, or returns at once if that has passed. Tokio's timer alone would wait for
+/// the next full millisecond even then.
 async fn wait_until(time: tokio::time::Instant) {
     if tokio::time::Instant::now() < time {
         tokio::time::sleep_until(time).await;

@@ -331,8 +331,8 @@ pub(crate) fn query(name: &[u8], kind: u16, udp_size: Option<u16>) -> Vec<u8> {
     out
 }
 
-/// Converts labels from wire format to lower-case text without a final dot. Bytes that are not valid
-/// in a host name become `?`.
+/// Converts labels from wire format to lower-case text without a final dot. Bytes that are not
+/// valid in a host name become `?`.
 pub(crate) fn text(mut labels: &[u8]) -> String {
     let mut text = String::with_capacity(labels.len());
     while let [length @ 1..=u8::MAX, rest @ ..] = labels

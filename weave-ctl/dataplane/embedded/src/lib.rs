@@ -1,7 +1,7 @@
 //! Files that are embedded in `weave-ctl`, so that the one binary is a complete installation.
 //!
-//! `cargo xtask build-ebpf` builds the BPF objects and the static helper programs. This crate stores
-//! each of them compressed, as an `EmbeddedFile`.
+//! `cargo xtask build-ebpf` builds the BPF objects and the static helper programs. This crate
+//! stores each of them compressed, as an `EmbeddedFile`.
 
 /// File that is compiled into the program.
 #[derive(Debug)]

@@ -1,5 +1,5 @@
-//! The part of the data path that the daemon's loop drives itself. Nothing here blocks, so heartbeats
-//! continue even while other tasks are stuck.
+//! The part of the data path that the daemon's loop drives itself. Nothing here blocks, so
+//! heartbeats continue even while other tasks are stuck.
 //!
 //! `PathDriver` sends and receives heartbeats and drives sleeve directly. Commands that need the
 //! kernel, and so may block, are queued for the worker task.
@@ -185,8 +185,8 @@ impl PathDriver {
         Ok(self.dispatch(events))
     }
 
-    /// Returns the heartbeats that have arrived, even if the runtime has not noticed them yet. Makes no
-    /// system call.
+    /// Returns the heartbeats that have arrived, even if the runtime has not noticed them yet.
+    /// Makes no system call.
     pub fn take_heartbeats(&mut self) -> Vec<Heartbeat> {
         let events = self.ring.as_mut().map(|ring| ring.get_mut().take());
         self.dispatch(events.unwrap_or_default())
@@ -256,8 +256,8 @@ impl PathDriver {
         None
     }
 
-    /// Starts serving a TCP stream that a neighbour has opened. Closes the stream instead if this host
-    /// has not issued its `ticket`.
+    /// Starts serving a TCP stream that a neighbour has opened. Closes the stream instead if this
+    /// host has not issued its `ticket`.
     pub fn accept_stream(&mut self, ticket: u64, stream: Stream) {
         if let Some((peer, sleeve)) = self.streams.redeem(ticket).zip(self.sleeve.clone()) {
             let stream = std::future::ready(Ok(stream));

@@ -1,5 +1,5 @@
-//! Detects drop counters that keep rising. A non-zero total is no sign of a fault, because a few drops
-//! are normal while a peer restarts or a route changes.
+//! Detects drop counters that keep rising. A non-zero total is no sign of a fault, because a few
+//! drops are normal while a peer restarts or a route changes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -25,8 +25,8 @@ pub(crate) struct DropHistory {
 }
 
 impl DropHistory {
-    /// Records the counters of an overlay. The first sample does not count as a rise, because the BPF
-    /// counters include the drops under earlier daemons.
+    /// Records the counters of an overlay. The first sample does not count as a rise, because the
+    /// BPF counters include the drops under earlier daemons.
     pub(crate) fn sample(
         &mut self,
         now: Now,
@@ -39,8 +39,8 @@ impl DropHistory {
             let rises = self.rises.entry((overlay, reason.to_owned())).or_default();
             let more = total.saturating_sub(before.get(reason).copied().unwrap_or(0));
 
-            // Sending fails whenever an interface is down for a moment. Start over after a sample without
-            // errors, so that separate outages do not add up to one lasting fault.
+            // Sending fails whenever an interface is down for a moment. Start over after a sample
+            // without errors, so that separate outages do not add up to one lasting fault.
             if more == 0 && reason == "send_error" {
                 rises.clear();
             }
@@ -118,7 +118,8 @@ mod tests {
         assert_eq!(reported(&[0, 1, 2, 3]), Some(3));
         assert_eq!(reported(&[0, 1, 1, 1, 1, 2, 2, 2, 2, 3]), Some(3));
 
-        // Not reported: drops under an earlier daemon, one burst, rare drops, and drops that have ended.
+        // Not reported: drops under an earlier daemon, one burst, rare drops, and drops that have
+        // ended.
         assert_eq!(reported(&[900, 901, 902]), None);
         assert_eq!(reported(&[0, 5000, 9000, 9000]), None);
         assert_eq!(

@@ -131,8 +131,8 @@ impl EspManager {
             .is_ok_and(|tunnels| !tunnels.is_empty())
     }
 
-    /// Returns whether a next hop of the previous daemon can stay in use. It must match this daemon's
-    /// encryption options, and if it is encrypted, its tunnel must still exist.
+    /// Returns whether a next hop of the previous daemon can stay in use. It must match this
+    /// daemon's encryption options, and if it is encrypted, its tunnel must still exist.
     pub(crate) fn may_keep(&self, config: &Config, hop: &NextHop) -> bool {
         if hop.flags & NextHop::ENCRYPTED == 0 {
             return !config.is_encrypted
@@ -294,8 +294,8 @@ impl EspManager {
         self.announce(host, owner, answer).await;
     }
 
-    /// Reports the result of opening a tunnel to the node. A failure is reported at once. A success is
-    /// only reported once the firewall drops unencrypted VXLAN from the peer.
+    /// Reports the result of opening a tunnel to the node. A failure is reported at once. A success
+    /// is only reported once the firewall drops unencrypted VXLAN from the peer.
     async fn announce(
         &self,
         host: &SharedHost,
@@ -326,8 +326,8 @@ impl EspManager {
         });
     }
 
-    /// Starts encrypting on a tunnel. `announced` contains the key parameters that a Weave Net peer has
-    /// sent.
+    /// Starts encrypting on a tunnel. `announced` contains the key parameters that a Weave Net peer
+    /// has sent.
     pub(crate) async fn activate(
         &mut self,
         host: &SharedHost,
@@ -397,7 +397,8 @@ impl EspManager {
         );
 
         for owner in checked.worn {
-            // Only ask for new keys on tunnels to weave peers, because Weave Net cannot replace keys.
+            // Only ask for new keys on tunnels to weave peers, because Weave Net cannot replace
+            // keys.
             if let TunnelOwner::Weave(id) = owner {
                 host.node
                     .tell(NodeInput::Path(PathInput::Tunnel(id, TunnelEvent::Worn)))
@@ -458,7 +459,8 @@ impl EspManager {
         repairs.add("ipsec", format!("{} {fault}", device::NAME), result.await);
     }
 
-    /// Deletes all tunnels and their device. Stop all VXLAN traffic first, or it would leave unencrypted.
+    /// Deletes all tunnels and their device. Stop all VXLAN traffic first, or it would leave
+    /// unencrypted.
     pub(crate) async fn clear(self, nl: &Netlink) -> Result<(), NetError> {
         self.tunnels.map_or(Ok(()), Tunnels::clear)?;
         device::remove(nl).await

@@ -74,8 +74,8 @@ pub(crate) struct Exposure {
     traffic_rules: TrafficRules,
     /// Range that gives the bridge IPv6 addresses.
     ipv6: Option<Ipv6Range>,
-    /// Addresses that this host may use. Any other exposed address stays in `list`, but is taken off the
-    /// bridge.
+    /// Addresses that this host may use. Any other exposed address stays in `list`, but is taken
+    /// off the bridge.
     allowed: watch::Sender<AddressUse>,
     /// Exposed addresses, without the IPv6 addresses that are derived from the IPv4 ones.
     list: Mutex<Vec<ExposedAddress>>,
@@ -88,8 +88,8 @@ pub(crate) struct Exposure {
     secondary: Mutex<BTreeSet<String>>,
     gateway: Mutex<ManagedTable>,
     marking: Mutex<ManagedTable>,
-    /// The gateway's rules as the firewall listed them after the last attempt to install them. Kept here
-    /// for readers that must not wait for the firewall.
+    /// The gateway's rules as the firewall listed them after the last attempt to install them. Kept
+    /// here for readers that must not wait for the firewall.
     rules: Mutex<Option<String>>,
     /// Whether the latest installation has failed, so that `rules` may not be the wanted ones.
     has_failed: AtomicBool,
@@ -357,8 +357,8 @@ impl Exposure {
     ) -> Result<bool, RequestError> {
         let masquerade = masquerade == Masquerade::On;
         let add = |list: &mut _, cidr| expose::add_use(list, cidr, purpose, masquerade);
-        // Only `weave expose` reinstalls the rules when nothing has changed. The other uses are requested
-        // for every container or service, so they have to be cheap.
+        // Only `weave expose` reinstalls the rules when nothing has changed. The other uses are
+        // requested for every container or service, so they have to be cheap.
         self.change(cidrs, add, purpose == Use::Expose).await
     }
 
@@ -382,8 +382,8 @@ impl Exposure {
 
     /// Restores exposed addresses and their routes that another program has removed.
     pub(crate) async fn repair_addresses(&self, repairs: &mut Repairs) {
-        // Skip this check if the list is locked. The holder may wait a long time for the firewall, and
-        // updates the bridge itself.
+        // Skip this check if the list is locked. The holder may wait a long time for the firewall,
+        // and updates the bridge itself.
         let Ok(list) = self.list.try_lock() else {
             return;
         };
@@ -428,8 +428,8 @@ impl Exposure {
         let name = &self.bridges.weave;
         let is_supported = self.support.lock().await.filter == Some(true);
         if is_supported && matches!(barrier::exists(&self.nl, name).await, Ok(false)) {
-            // The bridge has probably been recreated, and so has also lost the nftables chain that was
-            // bound to it. Mark the rules as failed, so that they are installed again.
+            // The bridge has probably been recreated, and so has also lost the nftables chain that
+            // was bound to it. Mark the rules as failed, so that they are installed again.
             self.has_failed
                 .fetch_or(!list.is_empty(), Ordering::Relaxed);
 
@@ -597,8 +597,8 @@ impl Exposure {
 
         let applied = self.apply(list).await;
         if step == InstallStep::Undo {
-            // The firewall may have failed again, so only restore the addresses that its current rules
-            // protect.
+            // The firewall may have failed again, so only restore the addresses that its current
+            // rules protect.
             let protected = self.wanted_addresses(list).await;
             wanted.retain(|cidr| protected.contains(cidr));
         } else {

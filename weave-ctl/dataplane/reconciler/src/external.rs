@@ -1,5 +1,5 @@
-//! Tracks the subnets of named networks that lie outside weave's allocation range. Nothing else on the
-//! host knows that they are in use, so they need routes that keep Docker from choosing them.
+//! Tracks the subnets of named networks that lie outside weave's allocation range. Nothing else on
+//! the host knows that they are in use, so they need routes that keep Docker from choosing them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -40,8 +40,9 @@ impl ExternalSubnets {
         }
     }
 
-    /// Adds a route for each user-chosen subnet that this host uses, so that Docker does not allocate it,
-    /// and removes the routes that are no longer needed. `bridge` is an interface index.
+    /// Adds a route for each user-chosen subnet that this host uses, so that Docker does not
+    /// allocate it, and removes the routes that are no longer needed. `bridge` is an interface
+    /// index.
     pub(crate) async fn reserve(&mut self, nl: &Netlink, bridge: u32) -> Result<(), NetError> {
         let wanted: Vec<_> = self
             .table
@@ -66,9 +67,9 @@ impl ExternalSubnets {
         Ok(())
     }
 
-    /// Returns whether an address that was refused at `refused_at` belongs to a network of other hosts,
-    /// and so was not forged. Such packets arrive just after this host has left the network, and as
-    /// floods in a partial mesh.
+    /// Returns whether an address that was refused at `refused_at` belongs to a network of other
+    /// hosts, and so was not forged. Such packets arrive just after this host has left the network,
+    /// and as floods in a partial mesh.
     pub(crate) fn explains(&self, address: IpAddr, refused_at: Now) -> bool {
         let unjoined = self.table.unjoined().map(|entry| entry.network.subnet);
         let former = self

@@ -49,7 +49,8 @@ impl HostFailures {
         latest.map(|(error, _)| error.clone()).into_iter()
     }
 
-    /// Returns whether a retry is due. If so, it is no longer pending, and the caller must perform it.
+    /// Returns whether a retry is due. If so, it is no longer pending, and the caller must perform
+    /// it.
     pub(super) fn take_retry(&mut self, now: Now) -> bool {
         self.retry_at.take_if(|at| *at <= now).is_some()
     }

@@ -237,7 +237,8 @@ impl FastPathStarter<'_> {
             if has_networks && bridge::is_port(&link.name) {
                 ports.push(link.index);
             } else {
-                // Removing the pins detaches links, but clsact filters have to be removed explicitly.
+                // Removing the pins detaches links, but clsact filters have to be removed
+                // explicitly.
                 attach::remove_filter(&link.name);
             }
         }

@@ -183,8 +183,8 @@ pub(crate) async fn repair(host: Arc<SharedHost>) {
             retry_delay = (retry_delay * 2).min(MAX_PAUSE);
         }
 
-        // Count the pause from now, not from the next change. A flush leaves the host unprotected, so
-        // one that follows a quiet period must be repaired at once.
+        // Count the pause from now, not from the next change. A flush leaves the host unprotected,
+        // so one that follows a quiet period must be repaired at once.
         let checked = Instant::now();
         if wait_for_change(subscription.as_ref(), &host, retry_at).await {
             subscription = None;
@@ -193,8 +193,8 @@ pub(crate) async fn repair(host: Arc<SharedHost>) {
     }
 }
 
-/// Returns whether the last installation of any rules has failed and needs a retry. The rules for the
-/// mesh ports are not included, because [`follow`] retries those.
+/// Returns whether the last installation of any rules has failed and needs a retry. The rules for
+/// the mesh ports are not included, because [`follow`] retries those.
 async fn has_failed(host: &SharedHost) -> bool {
     host.exposure.has_failed() || host.firewall.traffic_rules.has_failed().await
 }

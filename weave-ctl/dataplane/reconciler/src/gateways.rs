@@ -2,8 +2,8 @@
 //! gateway.
 //!
 //! All state is in the kernel: a bridge's device group marks it as a gateway, and its address
-//! identifies the network. `Gateways` attaches the BPF programs to each such bridge, links it to the
-//! weave bridge, and maintains the host's routes through it.
+//! identifies the network. `Gateways` attaches the BPF programs to each such bridge, links it to
+//! the weave bridge, and maintains the host's routes through it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -106,7 +106,8 @@ impl Gateways {
         for bridge in devices.iter().filter(|device| device.is_gateway()) {
             match self.connect(around, bridge, &weave_bridge, &devices).await {
                 Ok(entry) => entries.extend(entry),
-                // Ignore the error if the bridge is gone, as Docker may just have removed its network.
+                // Ignore the error if the bridge is gone, as Docker may just have removed its
+                // network.
                 Err(_) if nl.link_by_index(bridge.index).await?.is_none() => {}
                 Err(error) => result = Err(error),
             }

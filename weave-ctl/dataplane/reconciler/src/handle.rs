@@ -90,8 +90,8 @@ impl HostHandle {
         &self.0.config
     }
 
-    /// Returns whether the host can translate a container's MAC address at its port, even if there are no
-    /// named networks.
+    /// Returns whether the host can translate a container's MAC address at its port, even if there
+    /// are no named networks.
     #[must_use]
     pub fn can_substitute_macs(&self) -> bool {
         self.0.has_port_programs
@@ -189,8 +189,8 @@ impl HostHandle {
         Ok(hold)
     }
 
-    /// Makes Docker's bridge with this address the gateway of its named network, and blocks traffic from
-    /// the interfaces that Docker attaches to it. Returns the bridge.
+    /// Makes Docker's bridge with this address the gateway of its named network, and blocks traffic
+    /// from the interfaces that Docker attaches to it. Returns the bridge.
     ///
     /// # Errors
     /// Fails if there is no such bridge, the kernel or the firewall refuses, or the daemon stops.
@@ -254,9 +254,9 @@ impl HostHandle {
     /// Gives the bridge addresses for a use (`weave expose`).
     ///
     /// # Errors
-    /// Fails if an address would cut this host off from a peer, or would inherit the policy rights of a
-    /// container that has ended. Also fails if the kernel or the disk refuses the change, which is then
-    /// undone.
+    /// Fails if an address would cut this host off from a peer, or would inherit the policy rights
+    /// of a container that has ended. Also fails if the kernel or the disk refuses the change,
+    /// which is then undone.
     pub async fn expose(
         &self,
         cidrs: &[IpNetwork],
@@ -282,7 +282,8 @@ impl HostHandle {
 
         if self.0.exposure.expose(cidrs, purpose, masquerade).await? {
             self.settle().await?;
-            // Apply the policy to the new addresses. Any warnings are left to `status` and `doctor`.
+            // Apply the policy to the new addresses. Any warnings are left to `status` and
+            // `doctor`.
             self.0.node.enforce_again().await?;
         }
 
@@ -329,8 +330,8 @@ impl HostHandle {
         if self.0.exposure.hide(cidrs, purpose).await? {
             self.settle().await?;
 
-            // Ignore a failure, because the address is gone either way. `host_resolver::keep_updated`
-            // retries, and logs the error.
+            // Ignore a failure, because the address is gone either way.
+            // `host_resolver::keep_updated` retries, and logs the error.
             let _ = host_resolver::update(&self.0).await;
         }
 

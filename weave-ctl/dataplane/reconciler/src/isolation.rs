@@ -1,7 +1,7 @@
 //! Isolation of named networks: tells the BPF programs the subnets, and the networks of each port.
 //!
-//! `Isolation` keeps a copy of the node's networks and of this host's container ports, and writes both
-//! into the BPF maps. The programs then drop frames between different networks.
+//! `Isolation` keeps a copy of the node's networks and of this host's container ports, and writes
+//! both into the BPF maps. The programs then drop frames between different networks.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -34,8 +34,8 @@ pub(crate) async fn follow(host: Arc<SharedHost>) {
 /// The networks and ports that the BPF maps should describe.
 #[derive(Default)]
 pub(crate) struct Isolation {
-    /// `None` until the node has loaded all networks. Until then the maps keep the previous daemon's
-    /// entries.
+    /// `None` until the node has loaded all networks. Until then the maps keep the previous
+    /// daemon's entries.
     networks: Option<Arc<Networks>>,
     /// Networks of an earlier daemon that still have ports here although the node doesn't know
     /// them, as after a loss of data.
@@ -72,8 +72,8 @@ impl Isolation {
         self.write(&host.config, overlays)
     }
 
-    /// Returns the node's networks plus the forgotten ones. A forgotten network is dropped once the node
-    /// knows its subnet again, or when its last port is gone.
+    /// Returns the node's networks plus the forgotten ones. A forgotten network is dropped once the
+    /// node knows its subnet again, or when its last port is gone.
     fn with_forgotten(&mut self, known: Arc<Networks>) -> Arc<Networks> {
         self.forgotten.retain(|entry| {
             let range = entry.network.subnet.range();
@@ -114,7 +114,8 @@ impl Isolation {
     pub(crate) fn update(&mut self, overlays: &mut Overlays, port: &PortInfo) {
         self.ports.insert(port.ifindex, port.clone());
         if let Err(error) = self.write_port(overlays, port) {
-            // Only log at debug level. The port's admission, or the next reconciliation, reports the error.
+            // Only log at debug level. The port's admission, or the next reconciliation, reports
+            // the error.
             tracing::debug!(%error, "a port is not isolated");
         }
     }
@@ -130,8 +131,8 @@ impl Isolation {
         self.ports.remove(&ifindex);
     }
 
-    /// Makes sure that the BPF maps contain the node's current networks and this port. Errors that only
-    /// concern other ports are ignored.
+    /// Makes sure that the BPF maps contain the node's current networks and this port. Errors that
+    /// only concern other ports are ignored.
     pub(crate) fn confirm(
         &mut self,
         host: &SharedHost,

@@ -1,9 +1,10 @@
-//! Keeps an ephemeral host, whose membership is a lease, from using addresses that may have passed to
-//! other hosts (control.md 1.22).
+//! Keeps an ephemeral host, whose membership is a lease, from using addresses that may have passed
+//! to other hosts (control.md 1.22).
 //!
-//! The BPF programs drop all its frames when the lease ends, even if no daemon runs. The daemon also
-//! closes the containers' ports, and removes the host's own addresses from the bridge. A host that was
-//! restored from a backup is treated the same way until its addresses are confirmed (control.md 8.8).
+//! The BPF programs drop all its frames when the lease ends, even if no daemon runs. The daemon
+//! also closes the containers' ports, and removes the host's own addresses from the bridge. A host
+//! that was restored from a backup is treated the same way until its addresses are confirmed
+//! (control.md 8.8).
 
 use std::time::Duration;
 

@@ -2,8 +2,9 @@
 //! (docs/reference/traffic.md).
 //!
 //! It reads the groups from each container's network namespace whenever the container sends a
-//! membership report, and once a minute. The result lets the BPF programs and the other hosts deliver
-//! multicast only where it is wanted. A container whose groups cannot be tracked receives all groups.
+//! membership report, and once a minute. The result lets the BPF programs and the other hosts
+//! deliver multicast only where it is wanted. A container whose groups cannot be tracked receives
+//! all groups.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -28,14 +29,14 @@ const MAX_GROUPS: usize = 256;
 /// Maximum number of times that a container's groups are read within [`REREAD`]. Beyond that it
 /// receives all multicast, so that its frequent changes cause no more gossip.
 const MAX_READINGS: u32 = 200;
-/// Interval at which the groups of all containers are read, to catch changes that send no membership
-/// report.
+/// Interval at which the groups of all containers are read, to catch changes that send no
+/// membership report.
 const REREAD: Duration = Duration::from_secs(60);
-/// Delay after which a new container's groups are read again, by when its runtime has finished setting
-/// it up. Also the delay after an error.
+/// Delay after which a new container's groups are read again, by when its runtime has finished
+/// setting it up. Also the delay after an error.
 const SOON: Duration = Duration::from_secs(5);
-/// Shortest pause after reading the groups. Within the two limits, the pause is four times as long as
-/// the reading took, which limits the work that a container can cause.
+/// Shortest pause after reading the groups. Within the two limits, the pause is four times as long
+/// as the reading took, which limits the work that a container can cause.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 /// Longest pause after reading the groups.
 const MAX_PAUSE: Duration = Duration::from_millis(500);
@@ -84,8 +85,8 @@ impl MulticastPort {
         }
     }
 
-    /// Returns the ID of the container's namespace, and the index of its interface there. Returns `None`
-    /// if the container's groups are not tracked, so that it receives all of them.
+    /// Returns the ID of the container's namespace, and the index of its interface there. Returns
+    /// `None` if the container's groups are not tracked, so that it receives all of them.
     fn followed_end(&self, host: &SharedHost) -> Option<(i32, u32)> {
         // A sandbox's egress rules block membership reports, so its changes would go unnoticed.
         if self.mac.is_none()
@@ -99,8 +100,8 @@ impl MulticastPort {
     }
 }
 
-/// Tracks the multicast groups until aborted. After an error, the host receives all groups until the
-/// next attempt.
+/// Tracks the multicast groups until aborted. After an error, the host receives all groups until
+/// the next attempt.
 pub(crate) async fn follow(host: Arc<SharedHost>) {
     loop {
         let Err(error) = follow_bridge(&host).await;

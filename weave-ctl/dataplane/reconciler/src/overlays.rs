@@ -60,8 +60,8 @@ pub(crate) struct Overlays {
     /// BPF programs or Open vSwitch.
     pub(crate) fastdp: FastPath,
     pub(crate) sleeve: Result<SharedSleeve, String>,
-    /// BPF programs that only isolate named networks, for a host whose fast path has no programs. `None`
-    /// until a named network needs them.
+    /// BPF programs that only isolate named networks, for a host whose fast path has no programs.
+    /// `None` until a named network needs them.
     standalone: Option<Result<Datapath, String>>,
     short_id: ShortId,
     /// Latest forwarding tables of the fast path.
@@ -360,9 +360,9 @@ impl Overlays {
         was_broken
     }
 
-    /// Disables GSO on the VXLAN devices while any ESP tunnel leads to a peer with a low short ID, because
-    /// some kernels drop GSO packets for such IDs; see [`ShortId::PREFERRED`]. Only Weave Net peers have
-    /// them.
+    /// Disables GSO on the VXLAN devices while any ESP tunnel leads to a peer with a low short ID,
+    /// because some kernels drop GSO packets for such IDs; see [`ShortId::PREFERRED`]. Only Weave
+    /// Net peers have them.
     pub(crate) async fn limit_gso(&self, nl: &Netlink, links: &[Link]) -> Result<(), NetError> {
         let (Some(backend), Some(tables)) = (self.backend(), &self.tables) else {
             return Ok(());
@@ -419,9 +419,9 @@ impl Overlays {
         repairs.add("overlay", format!("{TAP} {fault}"), result.await);
     }
 
-    /// Restores missing map pins, and reattaches the programs that another program has detached. There
-    /// are many container ports, so they are only checked if `are_ports_due`, or if something else has
-    /// needed a repair.
+    /// Restores missing map pins, and reattaches the programs that another program has detached.
+    /// There are many container ports, so they are only checked if `are_ports_due`, or if something
+    /// else has needed a repair.
     pub(crate) async fn repair_programs(
         &mut self,
         nl: &Netlink,
@@ -454,7 +454,8 @@ impl Overlays {
                 attach::is_attached(hook, &name)
             };
 
-            // Only repair an interface that still exists, as its container may have ended meanwhile.
+            // Only repair an interface that still exists, as its container may have ended
+            // meanwhile.
             if is_attached == Some(false) && nix::net::if_::if_nametoindex(name.as_str()).is_ok() {
                 let what = format!("{} was not attached to {name}", hook.program());
                 repairs.add("program", what, datapath.attach(hook, &name, index));
@@ -516,8 +517,8 @@ async fn start_sleeve(
         .map_or(1, usize::from)
         .min(MAX_WORKERS);
 
-    // If another user occupies sleeve's UDP port, bind a free loopback port instead. Sleeve also works
-    // over TCP, so this only costs speed. The status report mentions the conflict.
+    // If another user occupies sleeve's UDP port, bind a free loopback port instead. Sleeve also
+    // works over TCP, so this only costs speed. The status report mentions the conflict.
     let (host, port) = match config.udp_port_user {
         Some(_) => (Some(std::net::Ipv4Addr::LOCALHOST.into()), 0),
         None => (config.options.host, config.options.port),
@@ -571,8 +572,8 @@ async fn add_tap_port(
 fn tap_flags(fastdp: &FastPath) -> PortFlags {
     PortFlags {
         isolated: true,
-        // Only let the bridge flood to the TAP if there is no fast path. Otherwise the VXLAN device's
-        // program copies floods to sleeve.
+        // Only let the bridge flood to the TAP if there is no fast path. Otherwise the VXLAN
+        // device's program copies floods to sleeve.
         flood: fastdp.is_err(),
     }
 }

@@ -107,8 +107,8 @@ struct EnforcementState {
     max_flows: u32,
     bridge: String,
     allow_multicast: bool,
-    /// Whether the BPF programs also check packets after NAT, as they do in Kubernetes. Otherwise nftables
-    /// checks those packets.
+    /// Whether the BPF programs also check packets after NAT, as they do in Kubernetes. Otherwise
+    /// nftables checks those packets.
     after_nat: bool,
     routed: RoutedRules,
     guards: ContainerGuards,
@@ -124,7 +124,8 @@ struct EnforcementState {
     world: Arc<World>,
     ports: BTreeMap<u32, FilteredPort>,
     tables: PolicyTables,
-    /// Flags that were last written to the kernel. `None` forces the next update to rewrite the maps.
+    /// Flags that were last written to the kernel. `None` forces the next update to rewrite the
+    /// maps.
     flags: Option<u32>,
     recent: RecentDenials,
     next_check: Option<Instant>,
@@ -251,8 +252,8 @@ impl KernelPolicy {
         self.preload.notify_one();
     }
 
-    /// Returns whether a port belongs to a sandbox, which is a container with the label `weave.egress`.
-    /// While the labels are unknown, any port that has had rules counts as one.
+    /// Returns whether a port belongs to a sandbox, which is a container with the label
+    /// `weave.egress`. While the labels are unknown, any port that has had rules counts as one.
     pub(crate) fn may_be_sandbox(&self, link: &Link) -> bool {
         let enforced = self.enforced.borrow();
         let port = enforced
@@ -382,8 +383,8 @@ impl EnforcementState {
         block_in_place(|| Enforcer::load(&self.bpf_dir, host_nat, self.max_flows))
     }
 
-    /// Loads the programs in advance, if this host uses BPF. A failure is ignored, because the first
-    /// policy tries again and reports it.
+    /// Loads the programs in advance, if this host uses BPF. A failure is ignored, because the
+    /// first policy tries again and reports it.
     fn preload(&mut self) {
         if self.enforcer.is_none() && self.preloaded.is_none() && pins::dir(&self.bpf_dir).exists()
         {
@@ -391,7 +392,8 @@ impl EnforcementState {
         }
     }
 
-    /// Takes over the state of the previous daemon, on the assumption that it enforced this snapshot.
+    /// Takes over the state of the previous daemon, on the assumption that it enforced this
+    /// snapshot.
     fn adopt(&mut self, world: Arc<World>) {
         self.restrict_queries(&world);
         self.guards = ContainerGuards::adopt(&world);
@@ -452,8 +454,8 @@ impl EnforcementState {
         was_changed
     }
 
-    /// Enforces a snapshot, including on existing connections. Returns the ports whose filters could not
-    /// be attached.
+    /// Enforces a snapshot, including on existing connections. Returns the ports whose filters
+    /// could not be attached.
     async fn enforce(
         &mut self,
         nl: &Netlink,
@@ -474,8 +476,8 @@ impl EnforcementState {
             return Ok(BTreeMap::new());
         }
 
-        // Clear the ports until this update has succeeded, so that the next change does not take the
-        // shortcut above after a failure.
+        // Clear the ports until this update has succeeded, so that the next change does not take
+        // the shortcut above after a failure.
         self.ports.clear();
 
         let bridge = nl.link(&self.bridge).await?;
@@ -518,8 +520,8 @@ impl EnforcementState {
         written
     }
 
-    /// Compiles a snapshot and writes it to the BPF maps. Existing connections keep working if it allows
-    /// them, and are ended otherwise. Returns the ports whose filters could not be attached.
+    /// Compiles a snapshot and writes it to the BPF maps. Existing connections keep working if it
+    /// allows them, and are ended otherwise. Returns the ports whose filters could not be attached.
     async fn update_kernel(
         &mut self,
         nl: &Netlink,
@@ -541,8 +543,8 @@ impl EnforcementState {
         let host = self.after_nat.then_some(nl.ns());
         connections::track_existing(&untracked, host, enforcer).await;
 
-        // Rules for domain names can change while the compiled tables stay equal, so compare them too.
-        // Without flags, the rules are written again.
+        // Rules for domain names can change while the compiled tables stay equal, so compare them
+        // too. Without flags, the rules are written again.
         let is_new = self.tables != tables || world.has_other_names_than(&self.world);
         let flags = if is_new { None } else { flags };
 
@@ -566,8 +568,8 @@ impl EnforcementState {
         Ok(failed)
     }
 
-    /// Shortcut for a snapshot in which only pods on other nodes have come or gone: updates just their
-    /// addresses in the maps. Returns false if the snapshot needs a full update.
+    /// Shortcut for a snapshot in which only pods on other nodes have come or gone: updates just
+    /// their addresses in the maps. Returns false if the snapshot needs a full update.
     fn follow_addresses(&mut self, world: &Arc<World>) -> anyhow::Result<bool> {
         if self.flags.is_none() {
             return Ok(false);
@@ -579,8 +581,8 @@ impl EnforcementState {
             return Ok(false);
         };
 
-        // A pod whose labels have changed may have connections that must be ended, which only the full
-        // update does.
+        // A pod whose labels have changed may have connections that must be ended, which only the
+        // full update does.
         let is_any_relabelled = changes.iter().any(|(block, new)| {
             let both = self.tables.addresses.get(block).zip(*new);
             both.is_some_and(|(old, new)| old.owner == new.owner && old.identity != new.identity)
@@ -603,9 +605,9 @@ impl EnforcementState {
         Ok(true)
     }
 
-    /// Writes compiled rules to the kernel. The rules are skipped if `written` equals the flags that they
-    /// need, which means that the kernel has them already. Returns the ports whose filters could not be
-    /// attached.
+    /// Writes compiled rules to the kernel. The rules are skipped if `written` equals the flags
+    /// that they need, which means that the kernel has them already. Returns the ports whose
+    /// filters could not be attached.
     fn write(
         &mut self,
         enforcer: &mut Enforcer,

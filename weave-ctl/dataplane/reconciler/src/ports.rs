@@ -39,8 +39,8 @@ use crate::{Config, PortDownGuard, Repairs};
 
 /// Time that a port may take to come up while its container is being attached.
 const GRACE: Duration = Duration::from_secs(1);
-/// Interval at which a closed port is checked while only its admission, the wait for its policy rules,
-/// keeps it from being reopened.
+/// Interval at which a closed port is checked while only its admission, the wait for its policy
+/// rules, keeps it from being reopened.
 const REOPEN_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Receives the name of each port that has been deleted.
@@ -48,13 +48,15 @@ pub(crate) type OnDeleted = Box<dyn Fn(&str) + Send + Sync>;
 
 /// State of one port.
 struct PortState {
-    /// The port's hairpin setting. It is remembered here, because a port loses it on leaving the bridge.
+    /// The port's hairpin setting. It is remembered here, because a port loses it on leaving the
+    /// bridge.
     hairpin: bool,
     /// MAC address for which the bridge has a static entry at this port.
     pinned: Option<Mac>,
     /// Description of the port, if its container may send from further networks.
     with_sources: Option<PortInfo>,
-    /// Refers to the port's `PortHold`. While that exists, the port waits for its rules and must stay down.
+    /// Refers to the port's `PortHold`. While that exists, the port waits for its rules and must
+    /// stay down.
     admission: Weak<()>,
     condition: PortCondition,
 }
@@ -73,8 +75,8 @@ enum PortCondition {
 pub(crate) struct Ports {
     by_index: BTreeMap<u32, PortState>,
     on_deleted: OnDeleted,
-    /// For containers that may send from extra networks, the parts of those networks that nobody else
-    /// uses. `None` until the node has reported them.
+    /// For containers that may send from extra networks, the parts of those networks that nobody
+    /// else uses. `None` until the node has reported them.
     free: Option<FreeSources>,
     /// Networks of the ports.
     pub(crate) isolation: Isolation,
@@ -83,8 +85,8 @@ pub(crate) struct Ports {
     deadline: Option<Now>,
 }
 
-/// Returns the interval at which to poll this many containers: one second for each, so that the cost
-/// of polling does not grow with their number.
+/// Returns the interval at which to poll this many containers: one second for each, so that the
+/// cost of polling does not grow with their number.
 pub(crate) fn polling_interval(containers: usize) -> Duration {
     Duration::from_secs(containers as u64)
 }
@@ -197,8 +199,8 @@ impl PortState {
         }
     }
 
-    /// Puts the port into the bridge and brings it up. If the runtime may still be setting the port up,
-    /// does nothing yet, and returns the end of the grace period.
+    /// Puts the port into the bridge and brings it up. If the runtime may still be setting the port
+    /// up, does nothing yet, and returns the end of the grace period.
     async fn open(
         &mut self,
         host: &SharedHost,
@@ -233,8 +235,8 @@ impl PortState {
         None
     }
 
-    /// Leaves the port as it is. If it can be reopened once its admission ends, returns when to check it
-    /// again, because that causes no notification.
+    /// Leaves the port as it is. If it can be reopened once its admission ends, returns when to
+    /// check it again, because that causes no notification.
     fn leave(&mut self, now: Now, facts: PortFacts) -> Option<Now> {
         if !matches!(self.condition, PortCondition::Closed) {
             self.condition = PortCondition::Normal;
@@ -347,7 +349,8 @@ impl Ports {
         let attached = validated.and(added);
         SOURCE_CHECK.record_at(*ifindex, attached.as_ref().map(|_| ()));
         match attached {
-            // Only fail if the interface still exists, as a short-lived container may be gone already.
+            // Only fail if the interface still exists, as a short-lived container may be gone
+            // already.
             Err(error) if nix::net::if_::if_nametoindex(name.as_str()) == Ok(*ifindex) => {
                 Err(error)
             }
@@ -355,9 +358,9 @@ impl Ports {
         }
     }
 
-    /// Gives the bridge a static entry for a container's MAC address, and stops it from flooding unknown
-    /// unicast to that port. The bridge forgets addresses whose traffic takes the fast path, and would
-    /// otherwise flood frames for them to every container.
+    /// Gives the bridge a static entry for a container's MAC address, and stops it from flooding
+    /// unknown unicast to that port. The bridge forgets addresses whose traffic takes the fast
+    /// path, and would otherwise flood frames for them to every container.
     async fn pin_mac(&mut self, host: &SharedHost, link: &Link) {
         let wanted = checked_mac(&host.config, link);
         let known = self.entry(link.index, &link.name);
@@ -537,7 +540,8 @@ impl Ports {
         if let Ok(datapath) = overlays.port_programs() {
             datapath.remove_stale_pins(|index| alive.contains(&index));
 
-            // Collect the deleted ports from the maps too, so that those of an earlier daemon are removed.
+            // Collect the deleted ports from the maps too, so that those of an earlier daemon are
+            // removed.
             let gone: BTreeSet<_> = datapath
                 .ports()
                 .keys()
@@ -569,8 +573,8 @@ impl Ports {
         .await;
     }
 
-    /// Brings down the ports whose addresses this ephemeral host may no longer use, and removes such
-    /// addresses from the bridge.
+    /// Brings down the ports whose addresses this ephemeral host may no longer use, and removes
+    /// such addresses from the bridge.
     pub(crate) async fn close_forbidden(&mut self, host: &SharedHost) -> anyhow::Result<()> {
         for link in host.nl.links().await? {
             if let Some(port) = self.by_index.get_mut(&link.index)
@@ -587,8 +591,8 @@ impl Ports {
         Ok(())
     }
 
-    /// Takes over the ports that `weave reset` has left without a bridge, so that connecting them is not
-    /// reported as a repair.
+    /// Takes over the ports that `weave reset` has left without a bridge, so that connecting them
+    /// is not reported as a repair.
     pub(crate) fn inherit(&mut self, links: &[Link]) {
         for link in links
             .iter()

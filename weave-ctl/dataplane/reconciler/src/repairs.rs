@@ -1,7 +1,7 @@
 //! Record of automatic repairs: counters for the report, rate limits, and log lines.
 //!
-//! Each periodic check collects what it has repaired, or failed to repair, in a `Repairs`, and hands
-//! that to the daemon's `RepairLog`.
+//! Each periodic check collects what it has repaired, or failed to repair, in a `Repairs`, and
+//! hands that to the daemon's `RepairLog`.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -22,8 +22,8 @@ const LOG_LIMIT: RefillRate = RefillRate {
     burst: 10,
     every: Duration::from_secs(60),
 };
-/// Time after which a failed repair is no longer reported. Retries come sooner, so a lasting failure
-/// stays in the report.
+/// Time after which a failed repair is no longer reported. Retries come sooner, so a lasting
+/// failure stays in the report.
 const FORGET_AFTER: Duration = Duration::from_secs(15);
 /// Maximum number of items in one log line.
 const MAX_ITEMS: usize = 5;

@@ -141,8 +141,8 @@ pub(crate) fn refusals(
             let holder = address.and_then(|address| node.owners.get(&address));
             let is_own_mac = datapath.sources().get(&ifindex)?.mac == refused.mac;
 
-            // The frame was malformed or forwarded by a router. No address is at fault, so leave it to the
-            // drop counters.
+            // The frame was malformed or forwarded by a router. No address is at fault, so leave it
+            // to the drop counters.
             if is_own_mac && (address.is_none() || holder == Some(container)) {
                 return None;
             }
@@ -165,8 +165,8 @@ pub(crate) fn refusals(
         .collect()
 }
 
-/// Returns, for each host, the last address that it used without permission. Addresses that have been
-/// allowed since are left out.
+/// Returns, for each host, the last address that it used without permission. Addresses that have
+/// been allowed since are left out.
 pub(crate) fn unallowed(
     node: &NodeReport,
     overlays: &Overlays,

@@ -1,7 +1,7 @@
 //! Underlay routes to the neighbours.
 //!
-//! The fast path bypasses the kernel's routing, so it needs the interface, MTU and next-hop MAC address
-//! for each neighbour. `Routes` looks these up, and tells the node whenever they change.
+//! The fast path bypasses the kernel's routing, so it needs the interface, MTU and next-hop MAC
+//! address for each neighbour. `Routes` looks these up, and tells the node whenever they change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -78,9 +78,9 @@ impl Routes {
         self.iter().any(|route| route.ifindex == ifindex)
     }
 
-    /// Looks up the route of the session `only`, or of all sessions, and attaches the fast path to new
-    /// underlay interfaces. If `has_tunnels` is set, those interfaces also get the program that keeps
-    /// unencrypted VXLAN from leaving.
+    /// Looks up the route of the session `only`, or of all sessions, and attaches the fast path to
+    /// new underlay interfaces. If `has_tunnels` is set, those interfaces also get the program that
+    /// keeps unencrypted VXLAN from leaving.
     pub(crate) async fn resolve(
         &mut self,
         host: &SharedHost,
@@ -156,8 +156,8 @@ impl Routes {
         Ok(())
     }
 
-    /// Makes the kernel forget its cached path MTU for a neighbour if that is less than `arrived`, the
-    /// length of a packet that is known to have reached the neighbour.
+    /// Makes the kernel forget its cached path MTU for a neighbour if that is less than `arrived`,
+    /// the length of a packet that is known to have reached the neighbour.
     pub(crate) async fn correct_mtu(&self, nl: &Netlink, session: SessionId, arrived: u32) {
         let Some(flow) = self.neighbours.get(&session).map(FollowedNeighbour::flow) else {
             return;

@@ -1,10 +1,10 @@
-//! Tracks the [secondary ports](weave_container_net::secondary) of attached containers: the host ends of their
-//! interfaces that weave did not create.
+//! Tracks the [secondary ports](weave_container_net::secondary) of attached containers: the host
+//! ends of their interfaces that weave did not create.
 //!
-//! `SecondaryPorts` counts their flows, and reports them to the node and the firewall. It also makes
-//! sure that a container has the same identity on all its interfaces. WeaveDNS learns which container
-//! has each address, and on `docker_gwbridge` a container may only use the source addresses that it
-//! may use on weave.
+//! `SecondaryPorts` counts their flows, and reports them to the node and the firewall. It also
+//! makes sure that a container has the same identity on all its interfaces. WeaveDNS learns which
+//! container has each address, and on `docker_gwbridge` a container may only use the source
+//! addresses that it may use on weave.
 
 mod owners;
 
@@ -65,8 +65,8 @@ pub(crate) struct SecondaryPorts {
     told: OtherInterfaces,
     next_listing: Now,
     dns: Option<DnsServerHandle>,
-    /// For containers that may send from extra networks, the parts of those networks that nobody else
-    /// uses. `None` until the node has reported them.
+    /// For containers that may send from extra networks, the parts of those networks that nobody
+    /// else uses. `None` until the node has reported them.
     free: Option<FreeSources>,
     /// Sources that the filter of each port on `docker_gwbridge` allows, by interface index; `None`
     /// for all.
@@ -115,8 +115,8 @@ impl SecondaryPorts {
         pending: Vec<PendingInterface>,
     ) -> Result<(), NetError> {
         for PendingInterface { name, identity } in pending {
-            // Newer Docker engines have already moved the interface into the container. It is then not found
-            // here, and the listing below adopts it.
+            // Newer Docker engines have already moved the interface into the container. It is then
+            // not found here, and the listing below adopts it.
             if let Some(guest) = host.nl.find_link(&name).await?.filter(Link::is_pair)
                 && let (Some(peer), None) = (guest.peer, guest.peer_nsid)
                 && let Some(port) = host.nl.link_by_index(peer).await?
@@ -144,8 +144,8 @@ impl SecondaryPorts {
         link: &Link,
     ) -> Result<(), NetError> {
         if let Some((info, _)) = self.found.ports.get_mut(&link.index) {
-            // Update the mark here, because if the container's weave interface is gone, no listing will
-            // find this port again.
+            // Update the mark here, because if the container's weave interface is gone, no listing
+            // will find this port again.
             info.was_restricted = link.has_mark(DeviceMark::Restricted);
             self.tell(host).await;
         }
@@ -314,7 +314,8 @@ impl SecondaryPorts {
         interface: &Link,
     ) -> Result<(), NetError> {
         if !port.has_mark(DeviceMark::Secondary) || port.alias.is_none() {
-            // If the addresses cannot be read yet, adopt the port without them. The next scan tries again.
+            // If the addresses cannot be read yet, adopt the port without them. The next scan tries
+            // again.
             let identity = secondary::identity(&host.nl, nsid, interface)
                 .await
                 .unwrap_or_default();
@@ -370,8 +371,8 @@ impl SecondaryPorts {
             let wanted = match &self.free {
                 _ if host.config.options.no_spoof_check => None,
                 Some(free) => port.allowed_sources(free),
-                // Until the node has reported the free source addresses, a container with extra sources
-                // keeps the filter that the previous daemon installed.
+                // Until the node has reported the free source addresses, a container with extra
+                // sources keeps the filter that the previous daemon installed.
                 None if port.has_further_sources() => continue,
                 None => port.allowed_sources(&FreeSources::new()),
             };

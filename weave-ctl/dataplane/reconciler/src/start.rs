@@ -1,7 +1,8 @@
 //! Starts the host's side of weave in three steps, between which the daemon opens its sockets.
 //!
-//! [`GuardedHost`] installs the firewall rules that protect the mesh ports. [`PreparedHost`] has the
-//! bridge, the overlays and the exposed addresses. [`RunningHost`] owns the tasks that maintain them.
+//! [`GuardedHost`] installs the firewall rules that protect the mesh ports. [`PreparedHost`] has
+//! the bridge, the overlays and the exposed addresses. [`RunningHost`] owns the tasks that maintain
+//! them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -79,9 +80,9 @@ impl GuardedHost {
         }
     }
 
-    /// Cleans up after a failed start, unless the host already had a bridge. Removes the firewall rules,
-    /// and if [`Self::prepare`] has run, also the devices and the BPF state. State files stay, because they
-    /// contain the peer name.
+    /// Cleans up after a failed start, unless the host already had a bridge. Removes the firewall
+    /// rules, and if [`Self::prepare`] has run, also the devices and the BPF state. State files
+    /// stay, because they contain the peer name.
     pub async fn undo(&self, has_prepared: bool) {
         if self.bridge.is_some() {
             return;
@@ -144,8 +145,8 @@ impl GuardedHost {
             .as_ref()
             .is_some_and(|link| link.mtu != mtu.bytes())
         {
-            // Either the operator has asked for another MTU, or the containers' current one is unusable,
-            // so update the attached containers too.
+            // Either the operator has asked for another MTU, or the containers' current one is
+            // unusable, so update the attached containers too.
             set_guest_mtu(nl, &config.options.weave_bridge, mtu.bytes());
         }
 
@@ -189,8 +190,8 @@ impl GuardedHost {
         })
     }
 
-    /// Returns the configured overlay MTU, or else derives one from the host's interfaces. If containers
-    /// are already attached, the bridge's current MTU is kept where possible.
+    /// Returns the configured overlay MTU, or else derives one from the host's interfaces. If
+    /// containers are already attached, the bridge's current MTU is kept where possible.
     async fn choose_mtu(&self, config: &Config) -> Result<Mtu, NetError> {
         let mut mtu = match config.mtu {
             Some(bytes) => Mtu::fixed(bytes),
@@ -226,8 +227,8 @@ impl GuardedHost {
         let rules = gateway::rules(self.nl.ns()).await.unwrap_or_default();
         let exposed = expose::merge_exposed(saved, &on_bridge, old, &rules);
 
-        // Change the containers' addresses now, because names are later registered for whatever addresses
-        // they have, and those of the old range must be gone by then.
+        // Change the containers' addresses now, because names are later registered for whatever
+        // addresses they have, and those of the old range must be gone by then.
         let new = config.ipv6;
         let change = RangeChange { old, new };
         if let Err(error) = change.apply(&self.nl, &config.options.weave_bridge).await {
@@ -252,7 +253,8 @@ async fn mark_encryption(nl: &Netlink, config: &Config) {
     }
 }
 
-/// Returns the previous daemon's next hops that can stay in use with this daemon's encryption options.
+/// Returns the previous daemon's next hops that can stay in use with this daemon's encryption
+/// options.
 fn inherited_next_hops(
     config: &Config,
     overlays: &Overlays,
@@ -423,8 +425,8 @@ impl PreparedHost {
 }
 
 impl RunningHost {
-    /// Completes when the worker task has ended, after which the host's state is no longer maintained.
-    /// Cancel-safe. [`Self::stop`] must not be called afterwards.
+    /// Completes when the worker task has ended, after which the host's state is no longer
+    /// maintained. Cancel-safe. [`Self::stop`] must not be called afterwards.
     pub async fn failure(&mut self) -> anyhow::Error {
         match (&mut self.worker).await {
             Ok(Ok(())) => anyhow::anyhow!("the task for the host has ended"),

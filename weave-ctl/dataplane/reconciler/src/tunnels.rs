@@ -28,8 +28,8 @@ use table::{Selector, Tunnel, TunnelOwner, TunnelSession, TunnelTable};
 /// How the kernel distinguishes the packets of a tunnel from those of other tunnels.
 #[derive(Clone, Copy)]
 pub(crate) enum TunnelMode {
-    /// The tunnel has its own slot, a number that selects among the tunnels to one address. Decrypted
-    /// packets arrive at the xfrm device, labelled with this short ID.
+    /// The tunnel has its own slot, a number that selects among the tunnels to one address.
+    /// Decrypted packets arrive at the xfrm device, labelled with this short ID.
     Device { short_id: u16 },
     /// The tunnel is selected by the peer's address alone, and uses slot 0. Decrypted packets pass
     /// through the host's stack to this VXLAN port.
@@ -86,8 +86,8 @@ pub(crate) struct TunnelCheck {
     pub(crate) worn: Vec<TunnelOwner>,
     /// Tunnels whose states were deleted by another program.
     pub(crate) lost: Vec<TunnelOwner>,
-    /// Number of deleted states. This includes those of closed tunnels, because failed probes may have
-    /// closed a tunnel before this check noticed the damage.
+    /// Number of deleted states. This includes those of closed tunnels, because failed probes may
+    /// have closed a tunnel before this check noticed the damage.
     pub(crate) deleted_states: usize,
     pub(crate) repairs: Repairs,
 }
@@ -138,8 +138,8 @@ impl Tunnels {
         self.table.tunnels.iter().flat_map(|tunnel| &tunnel.states)
     }
 
-    /// Returns whether the selected tunnel has an outbound policy for each of its lanes, so that all its
-    /// traffic is encrypted.
+    /// Returns whether the selected tunnel has an outbound policy for each of its lanes, so that
+    /// all its traffic is encrypted.
     pub(crate) fn protects(&self, selector: Selector) -> bool {
         self.table
             .tunnels
@@ -147,8 +147,9 @@ impl Tunnels {
             .any(|tunnel| tunnel.selector == selector && tunnel.spis.len() == usize::from(LANES))
     }
 
-    /// Installs the inbound states of a tunnel, so that this host can decrypt. `announced` contains the key
-    /// parameters for a Weave Net peer. For other peers, they are derived from the session secret.
+    /// Installs the inbound states of a tunnel, so that this host can decrypt. `announced` contains
+    /// the key parameters for a Weave Net peer. For other peers, they are derived from the session
+    /// secret.
     pub(crate) fn open(
         &mut self,
         now: Now,
@@ -199,8 +200,9 @@ impl Tunnels {
         Ok(written?)
     }
 
-    /// Installs the outbound states of a tunnel, so that this host starts encrypting. Returns the slot, or
-    /// `None` if the tunnel is not open. `announced` contains the key parameters of a Weave Net peer.
+    /// Installs the outbound states of a tunnel, so that this host starts encrypting. Returns the
+    /// slot, or `None` if the tunnel is not open. `announced` contains the key parameters of a
+    /// Weave Net peer.
     pub(crate) fn activate(
         &mut self,
         now: Now,
@@ -264,16 +266,17 @@ impl Tunnels {
         self.xfrm.clear()
     }
 
-    /// Restores changed policies, and deletes the closed tunnels that none of `hops` has needed within
-    /// `grace`. Also reports the tunnels whose key has encrypted [`MAX_PACKETS_PER_KEY`] packets.
+    /// Restores changed policies, and deletes the closed tunnels that none of `hops` has needed
+    /// within `grace`. Also reports the tunnels whose key has encrypted [`MAX_PACKETS_PER_KEY`]
+    /// packets.
     pub(crate) fn check(
         &mut self,
         now: Now,
         hops: &BTreeSet<Selector>,
         grace: Duration,
     ) -> Result<TunnelCheck, NetError> {
-        // Start with everything in the kernel, and remove the entries that belong to a tunnel. Whatever
-        // is left at the end is deleted.
+        // Start with everything in the kernel, and remove the entries that belong to a tunnel.
+        // Whatever is left at the end is deleted.
         let mut states: BTreeMap<_, _> = self.xfrm.states()?.into_iter().collect();
         let mut policies: BTreeMap<_, _> = self.xfrm.policies()?.into_iter().collect();
         self.table.expire(now, hops, grace);

@@ -101,8 +101,9 @@ pub(crate) enum WorkerCommand {
     /// As [`Self::Networks`], and answers with Docker's bridge once that works as the gateway with
     /// this address.
     OpenGateway(Cidr, oneshot::Sender<anyhow::Result<Link>>),
-    /// Applies the latest list of addresses that each host may use. Sending this through the command
-    /// queue ensures that it takes effect before any later tables and ports that depend on it.
+    /// Applies the latest list of addresses that each host may use. Sending this through the
+    /// command queue ensures that it takes effect before any later tables and ports that depend on
+    /// it.
     Allowed,
     AddressUse(AddressUse),
     GiveUpLease(oneshot::Sender<anyhow::Result<()>>),
@@ -161,8 +162,8 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    /// Creates the worker. `started` is the origin of the node's clock. Sharing it aligns the timers of
-    /// worker and node, so that both wake up together.
+    /// Creates the worker. `started` is the origin of the node's clock. Sharing it aligns the
+    /// timers of worker and node, so that both wake up together.
     pub(crate) fn new(
         host: Arc<SharedHost>,
         overlays: Overlays,
@@ -336,8 +337,8 @@ impl Worker {
 
     /// Passes an output of the node on to the policy task.
     fn forward_policy(&mut self, output: PolicyOutput) -> anyhow::Result<()> {
-        // The policy filters find the maps of the fast path by their pins, so restore the pins before
-        // the first policy is enforced.
+        // The policy filters find the maps of the fast path by their pins, so restore the pins
+        // before the first policy is enforced.
         let is_first = matches!(&output, PolicyOutput::Enforce(snapshot) if snapshot.is_first);
         let programs = if is_first {
             self.overlays.programs()
@@ -385,8 +386,8 @@ impl Worker {
 
     /// Applies a change of the addresses that this host's containers may use.
     async fn apply_address_use(&mut self, allowed: AddressUse, now: Now) -> anyhow::Result<()> {
-        // Close ports before writing the new lease. Otherwise a container could use the new lease to
-        // send from an address that this host no longer owns.
+        // Close ports before writing the new lease. Otherwise a container could use the new lease
+        // to send from an address that this host no longer owns.
         if self.ports.lease.set(allowed) {
             self.due.reconcile = now;
             self.ports.close_forbidden(&self.host).await?;
@@ -536,8 +537,8 @@ impl Worker {
                     || is_part_of_gateway
                     || self.devices.is_ours(host, overlays, index, &name);
 
-                // The container's address may be reassigned to another host immediately, so update the
-                // gateways' routes now instead of at the next reconciliation.
+                // The container's address may be reassigned to another host immediately, so update
+                // the gateways' routes now instead of at the next reconciliation.
                 if docker_veth::is_adopted(&name) {
                     self.route_gateways().await;
                 }
@@ -552,7 +553,8 @@ impl Worker {
                 let is_underlay = overlays
                     .programs()
                     .is_some_and(|datapath| datapath.underlays().contains_key(&index));
-                // The interface may have regained its carrier, which could make more peers reachable.
+                // The interface may have regained its carrier, which could make more peers
+                // reachable.
                 may_reach_more =
                     is_underlay || (overlays.fastdp.is_ok() && self.routes.uses(index));
                 if may_reach_more || self.routes.uses(index) {
@@ -747,8 +749,8 @@ impl Worker {
         Ok(self.esp.check(&self.host, self.now(), &hops, grace).await?)
     }
 
-    /// Logs a failure and schedules a retry that rewrites the whole kernel state. A failed operation
-    /// on the host never stops the daemon.
+    /// Logs a failure and schedules a retry that rewrites the whole kernel state. A failed
+    /// operation on the host never stops the daemon.
     fn record_failure(&mut self, result: anyhow::Result<()>) {
         if let Err(error) = result {
             let error = format!("{error:#}");
@@ -816,8 +818,8 @@ impl Worker {
         self.gateways.open(&mut context, gateway).await
     }
 
-    /// Reconciles the gateways of the named networks. Until the node's table of networks is complete,
-    /// this does nothing, so the gateways that an earlier daemon created stay in place.
+    /// Reconciles the gateways of the named networks. Until the node's table of networks is
+    /// complete, this does nothing, so the gateways that an earlier daemon created stay in place.
     async fn reconcile_gateways(&mut self) -> anyhow::Result<()> {
         let Some(networks) = self.ports.isolation.networks() else {
             return Ok(());
@@ -854,8 +856,8 @@ impl Worker {
         let bridge = self.devices.repair_bridge(host, now, repairs).await?;
         let chosen = self.devices.choose_pairs(host, overlays, &bridge).await;
 
-        // Refresh the cached state of all links except containers' ports. Those are numerous, and have no
-        // XDP programs to check.
+        // Refresh the cached state of all links except containers' ports. Those are numerous, and
+        // have no XDP programs to check.
         host.nl
             .invalidate_links(|link| !link.is_pair() || link.master.is_none())
             .await;

@@ -43,8 +43,9 @@ impl Caller {
         }
     }
 
-    /// Identifies the other end of a TCP connection. If the other end is a server on this host, it is
-    /// reported as `Remote` until it has accepted the connection, as its socket has no owner before.
+    /// Identifies the other end of a TCP connection. If the other end is a server on this host, it
+    /// is reported as `Remote` until it has accepted the connection, as its socket has no owner
+    /// before.
     pub fn over_tcp(stream: &TcpStream, remote: SocketAddr) -> Self {
         let Ok(local) = stream.local_addr() else {
             return Self::Remote(remote.ip().to_canonical());

@@ -47,7 +47,8 @@ impl HttpGuard {
         }
 
         // An address in the container range can also belong to a real host on a directly connected
-        // network. So it only indicates a container if it is outside the incoming interface's subnets.
+        // network. So it only indicates a container if it is outside the incoming interface's
+        // subnets.
         let is_in_range = self.ranges.iter().any(|range| range.contains(from));
         is_in_range && !ingress.is_some_and(|name| on_link(from, name))
     }
@@ -65,8 +66,8 @@ impl HttpGuard {
             .map(|ours| ours.ip().to_canonical());
 
         // If both ends have the same address, the host is connecting to itself: the kernel accepts
-        // such packets from nowhere else. Decide this before looking at the incoming interface, because
-        // the kernel would report the interface that has the address rather than `lo`.
+        // such packets from nowhere else. Decide this before looking at the incoming interface,
+        // because the kernel would report the interface that has the address rather than `lo`.
         if ours == Some(remote.ip().to_canonical()) {
             return false;
         }

@@ -109,8 +109,8 @@ impl Listener {
         }))
     }
 
-    /// Takes over a Unix socket that another process has created. That process remains responsible for
-    /// removing the socket's file.
+    /// Takes over a Unix socket that another process has created. That process remains responsible
+    /// for removing the socket's file.
     ///
     /// # Errors
     /// Fails if the socket cannot be made non-blocking.
@@ -166,7 +166,8 @@ impl Listener {
                     access,
                 }
             }
-            // The file's permissions already restrict who can connect, so every caller is an operator.
+            // The file's permissions already restrict who can connect, so every caller is an
+            // operator.
             ListeningSocket::Unix(listener, _) => {
                 let (stream, _) = listener.accept().await?;
                 let caller = Caller::over_unix(&stream);

@@ -207,7 +207,8 @@ impl NodeHandle {
         let _ = self.queue.send((input, None)).await;
     }
 
-    /// Queues an input, or drops it if the queue is full. Use this for events that will be repeated.
+    /// Queues an input, or drops it if the queue is full. Use this for events that will be
+    /// repeated.
     pub fn offer(&self, input: NodeInput) {
         let _ = self.queue.try_send((input, None));
     }
@@ -235,8 +236,8 @@ impl NodeHandle {
     }
 
     /// Like `ask`, but retries if the node could not save its state. A failed save makes the node
-    /// refuse all pending requests, even those that need no disk. Before each retry, the node is asked
-    /// to attempt the save again.
+    /// refuse all pending requests, even those that need no disk. Before each retry, the node is
+    /// asked to attempt the save again.
     ///
     /// # Errors
     /// Same as [`Self::ask`].

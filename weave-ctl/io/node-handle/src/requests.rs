@@ -264,8 +264,8 @@ impl NodeHandle {
         self.ask_with_retry(|| NodeRequest::Owners).await
     }
 
-    /// Releases an owner's address `addr`, or all its addresses if that is `None`, and removes the DNS
-    /// names that point to them.
+    /// Releases an owner's address `addr`, or all its addresses if that is `None`, and removes the
+    /// DNS names that point to them.
     ///
     /// # Errors
     /// If the owner has no such address, or the disk fails.
@@ -293,9 +293,9 @@ impl NodeHandle {
         .await
     }
 
-    /// Marks an address as used without assigning an owner. This only succeeds if the address is free
-    /// in this host's part of the range, and its subnet has plenty of free addresses. Returns whether
-    /// the address was taken.
+    /// Marks an address as used without assigning an owner. This only succeeds if the address is
+    /// free in this host's part of the range, and its subnet has plenty of free addresses. Returns
+    /// whether the address was taken.
     ///
     /// # Errors
     /// If allocation is disabled, or the disk fails.
@@ -303,8 +303,8 @@ impl NodeHandle {
         self.ask_with_retry(|| NodeRequest::TakeFree(cidr)).await
     }
 
-    /// Reserves a released address for `time`. Until then, it is only given to another container if no
-    /// other address is free.
+    /// Reserves a released address for `time`. Until then, it is only given to another container if
+    /// no other address is free.
     ///
     /// # Errors
     /// If allocation is disabled.
@@ -340,14 +340,14 @@ impl NodeHandle {
     /// Lets a host that was restored from a backup resume normal operation.
     ///
     /// # Errors
-    /// If some hosts have not answered and `force` is not set, the cluster has excluded this host, or
-    /// the disk fails.
+    /// If some hosts have not answered and `force` is not set, the cluster has excluded this host,
+    /// or the disk fails.
     pub async fn confirm_restore(&self, force: bool) -> Result<(), RequestError> {
         self.ask(NodeRequest::ConfirmRestore { force }).await
     }
 
-    /// Gives up the lease of an ephemeral host. If the lease server is reachable, waits until it has
-    /// been told.
+    /// Gives up the lease of an ephemeral host. If the lease server is reachable, waits until it
+    /// has been told.
     ///
     /// # Errors
     /// If the daemon stops.
@@ -381,8 +381,8 @@ impl NodeHandle {
             .await
     }
 
-    /// Registers a DNS name. If no scope is given, the name gets the scope of the container that has
-    /// the address.
+    /// Registers a DNS name. If no scope is given, the name gets the scope of the container that
+    /// has the address.
     ///
     /// # Errors
     /// If the name is refused, or the disk fails.
@@ -481,7 +481,8 @@ impl NodeHandle {
             .await
     }
 
-    /// Creates an invitation: hosts may then join with the token whose secret has the fingerprint `id`.
+    /// Creates an invitation: hosts may then join with the token whose secret has the fingerprint
+    /// `id`.
     ///
     /// # Errors
     /// If this host is not an admin of a locked cluster, or has too many tokens.
@@ -525,8 +526,8 @@ impl NodeHandle {
             .await
     }
 
-    /// Revokes a host. The revocation is signed with the recovery key if one is given, and otherwise
-    /// with this host's key.
+    /// Revokes a host. The revocation is signed with the recovery key if one is given, and
+    /// otherwise with this host's key.
     ///
     /// # Errors
     /// If the signer may not revoke, or the name does not identify another host.
@@ -592,8 +593,8 @@ impl NodeHandle {
             .await
     }
 
-    /// Assigns policy labels to a container's port, and waits until the rules that select those labels
-    /// are enforced. Returns warnings.
+    /// Assigns policy labels to a container's port, and waits until the rules that select those
+    /// labels are enforced. Returns warnings.
     ///
     /// # Errors
     /// If the rules cannot be enforced, so that the container must not be attached.
@@ -606,8 +607,8 @@ impl NodeHandle {
             .await
     }
 
-    /// Waits until a container's policy rules are also enforced on its secondary interfaces. `ifindex`
-    /// identifies the container by its primary port. Returns warnings.
+    /// Waits until a container's policy rules are also enforced on its secondary interfaces.
+    /// `ifindex` identifies the container by its primary port. Returns warnings.
     ///
     /// # Errors
     /// If they cannot be enforced, or the daemon is stopping.
@@ -642,8 +643,8 @@ impl NodeHandle {
             .await
     }
 
-    /// Prepares to assign addresses to this host's bridge: waits until no other host still treats them
-    /// as container addresses, which would give this host that container's policy rights.
+    /// Prepares to assign addresses to this host's bridge: waits until no other host still treats
+    /// them as container addresses, which would give this host that container's policy rights.
     ///
     /// # Errors
     /// If a host does not confirm that, or the daemon is stopping.
@@ -660,8 +661,8 @@ impl NodeHandle {
         self.ask(NodeRequest::Policy(PolicyRequest::View)).await
     }
 
-    /// Replaces the list of Kubernetes nodes that are this host's peers. Returns the identity that this
-    /// node must publish to them.
+    /// Replaces the list of Kubernetes nodes that are this host's peers. Returns the identity that
+    /// this node must publish to them.
     ///
     /// # Errors
     /// If the daemon is stopping, or does not run on a Kubernetes node.

@@ -281,7 +281,8 @@ impl Store {
         let mut state = PersistedIpam::new(head);
         state.voter = self.get(KEY_IPAM_VOTER)?;
         for (key, raw) in self.all(IPAM_ENTRY_PREFIX) {
-            // The keys contain the tokens, so iterating in key order yields the entries in ring order.
+            // The keys contain the tokens, so iterating in key order yields the entries in ring
+            // order.
             state
                 .ring
                 .entries
@@ -313,8 +314,8 @@ impl Store {
         self.commit_now(self.writes(changes)?)
     }
 
-    /// Saves changes of the allocator's state, or delays them if the disk fails. Use this for changes
-    /// that were received from other peers.
+    /// Saves changes of the allocator's state, or delays them if the disk fails. Use this for
+    /// changes that were received from other peers.
     ///
     /// # Errors
     /// If the changes cannot be encoded. A disk failure is not an error.
@@ -514,8 +515,8 @@ impl StoreCache {
         }
     }
 
-    /// Returns the complete content, for writing to a reopened file. That saves the delayed changes too,
-    /// so they no longer count as delayed.
+    /// Returns the complete content, for writing to a reopened file. That saves the delayed changes
+    /// too, so they no longer count as delayed.
     fn take_all(&mut self) -> Content {
         self.delayed.clear();
         self.all.clone()

@@ -98,7 +98,8 @@ impl MemoryBudget {
     }
 
     /// Increases the memory of an incomplete message to `bytes`. If the budget is exhausted, aborts
-    /// messages older than `MAX_AGE` to make room, starting with the largest product of size and age.
+    /// messages older than `MAX_AGE` to make room, starting with the largest product of size and
+    /// age.
     fn grow(&self, now: Instant, number: u64, bytes: usize) -> GrowthOutcome {
         let mut state = self.state();
         let BudgetState {
@@ -171,8 +172,8 @@ impl MessageMemory {
         }
     }
 
-    /// Returns the flag to set once the remote is authenticated. From the next message on, the larger
-    /// budget then applies.
+    /// Returns the flag to set once the remote is authenticated. From the next message on, the
+    /// larger budget then applies.
     pub(crate) fn is_authenticated(&self) -> &Arc<AtomicBool> {
         &self.is_authenticated
     }
@@ -187,7 +188,8 @@ impl MessageMemory {
         let (budget, number) = match self.counted {
             Some(counted) => counted,
             None => {
-                // Use a new notifier, as the old one may still have a notification for an earlier message.
+                // Use a new notifier, as the old one may still have a notification for an earlier
+                // message.
                 self.reclaimed = Arc::default();
                 let budget = match (self.is_authenticated.load(Ordering::Relaxed), self.budgets) {
                     (false, [unauthenticated, _]) => unauthenticated,

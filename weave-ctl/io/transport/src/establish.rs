@@ -432,9 +432,9 @@ impl<'a> HandshakeParameters<'a> {
         let mut password = *password;
         if let Some(previous) = self.previous {
             let other = derive(previous)?;
-            // The first encrypted message shows which password the dialling peer uses. Waiting for it
-            // can't deadlock, because that peer sends first. If nothing arrives, the exchange of features
-            // reports the reason.
+            // The first encrypted message shows which password the dialling peer uses. Waiting for
+            // it can't deadlock, because that peer sends first. If nothing arrives, the exchange of
+            // features reports the reason.
             let opener = TcpCipher::new(&other, !self.is_outbound());
             if reader.can_decrypt_next(MAX_FEATURES, opener).await == Ok(true) {
                 session = other;
@@ -467,8 +467,8 @@ impl<'a> HandshakeParameters<'a> {
         }
     }
 
-    /// Interprets an error during the exchange of encryption flags. When Weave Net reads a flag that
-    /// differs from its own, it resets the connection without replying. So a closed connection
+    /// Interprets an error during the exchange of encryption flags. When Weave Net reads a flag
+    /// that differs from its own, it resets the connection without replying. So a closed connection
     /// probably means that only one end has a password.
     fn flag_exchange_failure(&self, remote: SocketAddr, error: TransportError) -> HandshakeFailure {
         let likely = match self.secret {
@@ -515,9 +515,9 @@ impl<'a> HandshakeParameters<'a> {
         let EstablishedConnection { reader, writer, .. } = link;
         let differs = |error| self.feature_exchange_failure(remote, error);
 
-        // Any encrypted message lets its receiver guess passwords offline, so the listener sends none
-        // until the remote has proved that it knows the password. The dialling peer always sends first,
-        // as it does in Weave Net.
+        // Any encrypted message lets its receiver guess passwords offline, so the listener sends
+        // none until the remote has proved that it knows the password. The dialling peer always
+        // sends first, as it does in Weave Net.
         let waits = self.secret.is_some() && !self.is_outbound();
         let ours = ours.encode();
         if !waits {

@@ -244,8 +244,8 @@ impl Reader {
                 .unless_reclaimed(half.read_buf(&mut self.buffer));
             match read.await.map_err(io::Error::other)? {
                 Ok(0) => return Ok(false),
-                // TLS reports this error when the TCP stream ends. Treat it as a normal end of stream:
-                // messages are length-prefixed, so a truncated one is still detected.
+                // TLS reports this error when the TCP stream ends. Treat it as a normal end of
+                // stream: messages are length-prefixed, so a truncated one is still detected.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
                 other => drop(other?),
             }

@@ -36,8 +36,8 @@ pub(crate) enum Hello {
     Member(Vec<String>),
     /// The dialling host wants to join, with the secret of a token.
     Join(Hex<16>, Applicant),
-    /// Admits the receiver. This answers `Join`, or a `Member` message whose admission has expired and
-    /// is being renewed.
+    /// Admits the receiver. This answers `Join`, or a `Member` message whose admission has expired
+    /// and is being renewed.
     Joined(Vec<String>),
     /// The sender refuses the receiver. The records prove a revocation.
     Refused(AdmissionRefusal, Vec<String>),
@@ -165,8 +165,8 @@ pub(crate) async fn authenticate(
         }
         match receive(reader, if is_known { MAX_BODY } else { MAX_FEATURES }).await? {
             Hello::Member(chain) => match roster.check(key, &chain) {
-                // If this host signed the expired admission, treat the remote as an applicant: the old
-                // admission takes the place of a join token.
+                // If this host signed the expired admission, treat the remote as an applicant: the
+                // old admission takes the place of a join token.
                 Err(AdmissionRefusal::Expired)
                     if direction == Direction::Inbound
                         && let Some((lease_server, token, host)) =

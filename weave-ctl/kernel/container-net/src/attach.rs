@@ -136,7 +136,8 @@ pub async fn attach<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     result
 }
 
-/// Works like [`attach`], but never creates a pair. This is for pairs that a container runtime owns.
+/// Works like [`attach`], but never creates a pair. This is for pairs that a container runtime
+/// owns.
 ///
 /// # Errors
 /// [`NetError::NotAttached`] if the container end is missing, or disappears during the call.

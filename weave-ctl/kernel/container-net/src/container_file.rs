@@ -6,7 +6,8 @@ use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// Maximum file size, in bytes. Neither weave nor Docker writes files this large, so they are refused.
+/// Maximum file size, in bytes. Neither weave nor Docker writes files this large, so they are
+/// refused.
 const MAX_LENGTH: u64 = 64 * 1024;
 
 /// Reads a file.

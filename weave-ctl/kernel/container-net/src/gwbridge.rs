@@ -99,8 +99,8 @@ impl GwbridgePort {
     /// were installed earlier.
     ///
     /// # Errors
-    /// If the port is gone, or the kernel has no `cls_bpf`. The port is then down until a later call
-    /// succeeds.
+    /// If the port is gone, or the kernel has no `cls_bpf`. The port is then down until a later
+    /// call succeeds.
     pub async fn confine(&self, mac: Mac, addresses: &[IpNetwork]) -> Result<(), NetError> {
         self.filter_or_close(mac, addresses, ExistingFilters::Replace)
             .await?;

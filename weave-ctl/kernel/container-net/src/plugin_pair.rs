@@ -17,7 +17,8 @@ use weave_types::ipv6_range::Ipv6Range;
 
 /// Name prefix of the container ends before Docker renames them.
 pub const GUEST_END: &str = "vethwg";
-/// Name prefix of container ends that are hidden from Docker to keep their containers from starting.
+/// Name prefix of container ends that are hidden from Docker to keep their containers from
+/// starting.
 const HIDDEN_END: &str = "vethwh";
 /// Name prefix of the interfaces in containers on the default network; Docker appends a number.
 pub const GUEST_PREFIX: &str = "ethwe";

@@ -40,8 +40,8 @@ pub fn read(path: &Path) -> io::Result<String> {
 /// Returns the upstream servers of Docker's embedded DNS server, which Docker 28 lists in a comment
 /// such as `# ExtServers: [host(192.0.2.1)]`.
 ///
-/// Returns `None` unless Docker queries all of them from the host. Queries that it sends from inside
-/// the container may take a different path, such as a VPN in the container.
+/// Returns `None` unless Docker queries all of them from the host. Queries that it sends from
+/// inside the container may take a different path, such as a VPN in the container.
 #[must_use]
 pub fn forwarders(text: &str) -> Option<Vec<IpAddr>> {
     let list = text

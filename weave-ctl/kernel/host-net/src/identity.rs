@@ -169,8 +169,8 @@ impl PortIdentity {
         let old = link.as_ref().map(address_names).unwrap_or_default();
         let (alias, names) = self.lay_out(index, &old)?;
 
-        // Add the new names, then replace the alias, and only then remove the old names. That way an
-        // address that moves between them is listed somewhere at all times.
+        // Add the new names, then replace the alias, and only then remove the old names. That way
+        // an address that moves between them is listed somewhere at all times.
         nl.add_names(ACTION, index, names_only_in(&names, &old))
             .await?;
         nl.set_alias(ACTION, index, alias).await?;

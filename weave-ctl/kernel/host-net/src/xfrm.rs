@@ -328,7 +328,8 @@ impl Xfrm {
         let mut found = Vec::new();
 
         raw_netlink::exchange(&self.0, &request, |reply| {
-            // Parse only the fixed header here, so that a policy with unknown attributes is not missed.
+            // Parse only the fixed header here, so that a policy with unknown attributes is not
+            // missed.
             let info = UserPolicyInfo::parse(reply.body).ok();
             found.extend(
                 info.filter(|info| is_foreign_restriction(info, reply.whole))
@@ -422,7 +423,8 @@ impl Xfrm {
 
         let mut answers = Vec::new();
         raw_netlink::exchange(&self.0, &bytes, |reply| {
-            // Skip replies that cannot be parsed: other programs' entries may have unknown attributes.
+            // Skip replies that cannot be parsed: other programs' entries may have unknown
+            // attributes.
             if let Ok(NetlinkPayload::InnerMessage(answer)) =
                 NetlinkMessage::deserialize(reply.whole).map(|reply| reply.payload)
             {

@@ -1,4 +1,5 @@
-//! Error type of all crates that configure the network. Messages name the device and, where possible, the remedy.
+//! Error type of all crates that configure the network. Messages name the device and, where
+//! possible, the remedy.
 
 use std::io;
 

@@ -53,9 +53,9 @@ impl Netlink {
             .await
     }
 
-    /// Calls `remove`, which should detach filters from the device, and then deletes the clsact qdisc
-    /// if no filter is left. A qdisc that was already empty is kept, because another program may have
-    /// created it.
+    /// Calls `remove`, which should detach filters from the device, and then deletes the clsact
+    /// qdisc if no filter is left. A qdisc that was already empty is kept, because another program
+    /// may have created it.
     ///
     /// # Errors
     /// If the filters cannot be listed, or the qdisc cannot be deleted.

@@ -65,8 +65,8 @@ pub struct Link {
     pub group: u32,
     /// VXLAN settings; `None` for other kinds of device.
     pub vxlan: Option<Vxlan>,
-    /// Whether this is a bridge with the spanning tree protocol or multicast snooping enabled. Either
-    /// can stop the bridge from flooding a frame to all ports.
+    /// Whether this is a bridge with the spanning tree protocol or multicast snooping enabled.
+    /// Either can stop the bridge from flooding a frame to all ports.
     pub restricts_flooding: bool,
     /// Whether an XDP program is attached.
     pub xdp: bool,
@@ -323,9 +323,9 @@ impl Netlink {
         }
     }
 
-    /// Marks the selected devices as stale in the cache, so that the next [`Self::links`] reads them
-    /// from the kernel again. Call this after changing [`Link::xdp`] or [`Link::refuses_gso`], because
-    /// the kernel sends no notification for those.
+    /// Marks the selected devices as stale in the cache, so that the next [`Self::links`] reads
+    /// them from the kernel again. Call this after changing [`Link::xdp`] or [`Link::refuses_gso`],
+    /// because the kernel sends no notification for those.
     pub async fn invalidate_links(&self, is_selected: impl Fn(&Link) -> bool) {
         if let Some(table) = &self.link_table {
             table.lock().await.invalidate(is_selected);
@@ -338,7 +338,8 @@ impl Netlink {
         Ok(links(self.dump("list network devices", request).await?).collect())
     }
 
-    /// Returns all devices in the namespace `nsid`, or an empty list if the namespace no longer exists.
+    /// Returns all devices in the namespace `nsid`, or an empty list if the namespace no longer
+    /// exists.
     ///
     /// # Errors
     /// If the devices cannot be listed.
@@ -363,13 +364,14 @@ impl Netlink {
         self.links_where(|link| link.master == Some(bridge)).await
     }
 
-    /// Returns the devices whose peer, such as the other end of a veth pair, is in the namespace `ns`.
+    /// Returns the devices whose peer, such as the other end of a veth pair, is in the namespace
+    /// `ns`.
     ///
     /// # Errors
     /// If the devices cannot be listed, or the ID of the namespace cannot be looked up.
     pub async fn links_into(&self, ns: &crate::Netns) -> Result<Vec<Link>, NetError> {
-        // The kernel assigns an ID to a peer's namespace only when the device is read. List the devices
-        // first, so that `nsid_of` finds an ID.
+        // The kernel assigns an ID to a peer's namespace only when the device is read. List the
+        // devices first, so that `nsid_of` finds an ID.
         self.links_where(|_| false).await?;
         match self.nsid_of(ns).await? {
             Some(nsid) => self.links_where(|link| link.peer_nsid == Some(nsid)).await,
@@ -386,8 +388,8 @@ impl Netlink {
         Ok(ipv4(&found).collect())
     }
 
-    /// Returns the IPv6 addresses of a device, oldest first, except link-local addresses. The device is
-    /// in the namespace `nsid`, or in this connection's namespace if `nsid` is `None`.
+    /// Returns the IPv6 addresses of a device, oldest first, except link-local addresses. The
+    /// device is in the namespace `nsid`, or in this connection's namespace if `nsid` is `None`.
     ///
     /// # Errors
     /// If the addresses cannot be listed.
@@ -415,8 +417,9 @@ impl Netlink {
             .collect())
     }
 
-    /// Returns the IPv4 and then the IPv6 addresses of a device, except link-local IPv6 addresses. The
-    /// device is in the namespace `nsid`, or in this connection's namespace if `nsid` is `None`.
+    /// Returns the IPv4 and then the IPv6 addresses of a device, except link-local IPv6 addresses.
+    /// The device is in the namespace `nsid`, or in this connection's namespace if `nsid` is
+    /// `None`.
     ///
     /// # Errors
     /// If the addresses cannot be listed.
@@ -557,7 +560,8 @@ impl Netlink {
     /// Applies the settings in `message` to an existing device.
     ///
     /// # Errors
-    /// If the device is gone, or the kernel rejects a setting. The message reads "cannot `action`: …".
+    /// If the device is gone, or the kernel rejects a setting. The message reads "cannot `action`:
+    /// …".
     pub async fn change_link(&self, action: &str, message: LinkMessage) -> Result<(), NetError> {
         self.change(action, Message::NewLink(message)).await
     }
@@ -565,7 +569,8 @@ impl Netlink {
     /// Sets one attribute of a device.
     ///
     /// # Errors
-    /// If the device is gone, or the kernel rejects the value. The message reads "cannot `action`: …".
+    /// If the device is gone, or the kernel rejects the value. The message reads "cannot `action`:
+    /// …".
     pub async fn set(
         &self,
         action: &str,
@@ -576,8 +581,8 @@ impl Netlink {
         self.change_link(action, link.build()).await
     }
 
-    /// Sets whether the kernel must split oversized (GSO) packets before it hands them to the device.
-    /// See [`Link::refuses_gso`].
+    /// Sets whether the kernel must split oversized (GSO) packets before it hands them to the
+    /// device. See [`Link::refuses_gso`].
     ///
     /// # Errors
     /// If the device is gone, or the kernel refuses the change.

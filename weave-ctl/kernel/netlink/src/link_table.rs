@@ -30,7 +30,8 @@ pub(crate) struct LinkTable {
     by_index: BTreeMap<u32, Link>,
     /// Indices of the devices that may have changed, and must be read again.
     stale: BTreeSet<u32>,
-    /// Time of the latest full dump. `None` forces a new dump, for example after lost notifications.
+    /// Time of the latest full dump. `None` forces a new dump, for example after lost
+    /// notifications.
     dumped_at: Option<Instant>,
 }
 

@@ -60,8 +60,8 @@ impl Netlink {
         Ok(self.request(action, 0, message).await?.answers)
     }
 
-    /// Lists all objects that match `message`. If objects change during the dump, it is retried a few
-    /// times. The last attempt is returned even if it may be inconsistent.
+    /// Lists all objects that match `message`. If objects change during the dump, it is retried a
+    /// few times. The last attempt is returned even if it may be inconsistent.
     ///
     /// # Errors
     /// If the kernel rejects the request, or the connection is closed.
@@ -110,8 +110,8 @@ impl Netlink {
         self.request(action, NLM_F_ACK, message).await.map(drop)
     }
 
-    /// Returns the routes in `table`, or in all tables if it is `RT_TABLE_UNSPEC`. The address `like`
-    /// only selects between IPv4 and IPv6.
+    /// Returns the routes in `table`, or in all tables if it is `RT_TABLE_UNSPEC`. The address
+    /// `like` only selects between IPv4 and IPv6.
     ///
     /// # Errors
     /// If the routes cannot be listed.
@@ -145,7 +145,8 @@ impl Netlink {
         let socket = move || {
             // A netlink socket belongs to the namespace of the thread that created it.
             let _guard = runtime.enter();
-            // Enable strict checking, without which the kernel ignores the filters in dump requests.
+            // Enable strict checking, without which the kernel ignores the filters in dump
+            // requests.
             rtnetlink::new_connection_with_strict_check()
         };
         let opened = if Netns::current()?.id() == ns.id() {

@@ -120,7 +120,8 @@ impl Netns {
     /// Returns the namespace of a socket.
     ///
     /// # Errors
-    /// If the descriptor is not a socket, or the caller does not have `CAP_NET_ADMIN` in its namespace.
+    /// If the descriptor is not a socket, or the caller does not have `CAP_NET_ADMIN` in its
+    /// namespace.
     pub fn of_socket(socket: &impl AsRawFd) -> Result<Self, NetError> {
         let failed = |error| NetError::kernel("find the network namespace of a socket", error);
         // SAFETY: the request takes no argument, and the descriptor is open for the whole call.
@@ -242,8 +243,8 @@ impl Netns {
             .map_err(|e| NetError::kernel(action, e))
     }
 
-    /// Returns the namespace's cookie, an identifier that is never reused until the next boot (inode
-    /// numbers are). Returns 0 before Linux 5.14, which has no cookies.
+    /// Returns the namespace's cookie, an identifier that is never reused until the next boot
+    /// (inode numbers are). Returns 0 before Linux 5.14, which has no cookies.
     ///
     /// # Errors
     /// If the namespace cannot be entered.

@@ -36,7 +36,8 @@ pub struct UnderlayPath {
     /// Source address.
     pub source: IpAddr,
     /// Maximum size of an IP packet, in bytes: the minimum of the device's MTU and the route's MTU.
-    /// A path MTU that the kernel learnt from ICMP errors is ignored, because anyone can forge those.
+    /// A path MTU that the kernel learnt from ICMP errors is ignored, because anyone can forge
+    /// those.
     pub mtu: u32,
     /// Whether the destination is one of this host's own addresses.
     pub local: bool,
@@ -190,8 +191,8 @@ pub async fn forget_mtu_below(
     };
 
     if flow.remote.is_ipv4() {
-        // IPv4 cannot forget the MTU of a single path, so flush the whole route cache. The other paths
-        // learn their MTU again from the next large packet.
+        // IPv4 cannot forget the MTU of a single path, so flush the whole route cache. The other
+        // paths learn their MTU again from the next large packet.
         nl.ns()
             .sysctl(vec![("net/ipv4/route/flush".to_owned(), "1")])
             .await?;

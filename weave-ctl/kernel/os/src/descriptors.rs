@@ -20,7 +20,8 @@ pub fn watch_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 /// The originals stay open, because the daemon needs them again if it restarts within this process.
 ///
 /// # Errors
-/// If the service manager's environment variables are invalid, or a descriptor cannot be duplicated.
+/// If the service manager's environment variables are invalid, or a descriptor cannot be
+/// duplicated.
 pub fn passed_sockets() -> io::Result<Vec<(RawFd, String, OwnedFd)>> {
     let mut sockets = Vec::new();
     for (number, name) in sd_notify::listen_fds_with_names()? {

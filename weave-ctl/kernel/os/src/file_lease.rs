@@ -51,8 +51,8 @@ impl FileLease {
 
 impl Drop for FileLease {
     fn drop(&mut self) {
-        // Release the lease explicitly. Closing the file is not enough, because a forked child shares
-        // the descriptor until it calls `exec`.
+        // Release the lease explicitly. Closing the file is not enough, because a forked child
+        // shares the descriptor until it calls `exec`.
         let _ = self.control(libc::F_SETLEASE, libc::F_UNLCK);
     }
 }

@@ -1,4 +1,5 @@
-//! Detects whether this host is itself an unprivileged container, such as those of Proxmox or Incus.
+//! Detects whether this host is itself an unprivileged container, such as those of Proxmox or
+//! Incus.
 //!
 //! Root in such a container can neither use BPF nor load kernel modules, so error messages need to
 //! give different advice there.

@@ -52,8 +52,8 @@ impl ThreadState {
         let status = fs::read_to_string(directory.join("status")).ok()?;
         let stat = fs::read_to_string(directory.join("stat")).ok()?;
 
-        // The process name is in parentheses and may itself contain some, so split at the last `)`. The
-        // fields after it are state, ppid, pgrp, session, tty_nr, tpgid and flags.
+        // The process name is in parentheses and may itself contain some, so split at the last `)`.
+        // The fields after it are state, ppid, pgrp, session, tty_nr, tpgid and flags.
         let flags = stat.rsplit(')').next()?.split_whitespace().nth(6);
 
         Some(Self {

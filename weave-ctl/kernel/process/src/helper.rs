@@ -28,7 +28,8 @@ pub struct HelperProcess {
 }
 
 impl HelperProcess {
-    /// Renames the calling process, which is how other processes recognise it as this kind of helper.
+    /// Renames the calling process, which is how other processes recognise it as this kind of
+    /// helper.
     pub fn set_process_name(&self) {
         // SAFETY: the name is a NUL-terminated constant.
         unsafe { libc::prctl(libc::PR_SET_NAME, self.process.as_ptr()) };

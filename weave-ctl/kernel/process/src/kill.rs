@@ -28,7 +28,8 @@ pub async fn kill_if<F: Future<Output = bool>>(
 
     let fd = process.as_raw_fd();
     let none = std::ptr::null::<libc::siginfo_t>();
-    // SAFETY: the descriptor is open, and a null `siginfo_t` is allowed: the kernel fills in defaults.
+    // SAFETY: the descriptor is open, and a null `siginfo_t` is allowed: the kernel fills in
+    // defaults.
     match unsafe { libc::syscall(libc::SYS_pidfd_send_signal, fd, libc::SIGKILL, none, 0) } {
         0 => Ok(()),
         _ => ignore_missing(io::Error::last_os_error()),

@@ -4,9 +4,9 @@
 //! lock on byte 0 signals that the PID in the file is valid. The kernel releases both when the
 //! process exits, so no stale lock remains.
 //!
-//! Any user may read the file, and could block the daemon by putting a read lock on it. weave itself
-//! takes only write locks, so when it finds a read lock it deletes the file and creates a new one.
-//! The new file becomes readable for other users only after it is locked.
+//! Any user may read the file, and could block the daemon by putting a read lock on it. weave
+//! itself takes only write locks, so when it finds a read lock it deletes the file and creates a
+//! new one. The new file becomes readable for other users only after it is locked.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -146,8 +146,9 @@ impl DaemonLock {
         lock.is_some() && open.any(|descriptor| file_identity(descriptor.path()) == lock)
     }
 
-    /// Returns the PID of the lock's last holder if it was killed but has not finished exiting. Such a
-    /// process may still be using its ports and the database after the lock has been released.
+    /// Returns the PID of the lock's last holder if it was killed but has not finished exiting.
+    /// Such a process may still be using its ports and the database after the lock has been
+    /// released.
     #[must_use]
     pub fn exiting_holder(run_dir: &Path) -> Option<i32> {
         let last = read_pid(File::open(lock_path(run_dir)).ok()?);
@@ -181,7 +182,8 @@ fn byte(at: libc::off_t) -> libc::flock {
     }
 }
 
-/// Returns whether the byte at offset `at` has a write lock that was taken through another open file.
+/// Returns whether the byte at offset `at` has a write lock that was taken through another open
+/// file.
 fn is_locked(file: impl AsFd, at: libc::off_t) -> bool {
     // Ask whether a read lock could be taken, because only write locks conflict with one.
     let mut lock = libc::flock {

@@ -24,8 +24,8 @@ pub fn origin() -> Instant {
     *origin.get_or_insert_with(Instant::now)
 }
 
-/// Returns the time of the next tick: the next multiple of `interval` after the common origin. It is
-/// at most `interval` from now.
+/// Returns the time of the next tick: the next multiple of `interval` after the common origin. It
+/// is at most `interval` from now.
 #[must_use]
 pub fn next(interval: Duration) -> tokio::time::Instant {
     let origin = tokio::time::Instant::from_std(origin());

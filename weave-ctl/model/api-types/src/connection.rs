@@ -141,7 +141,8 @@ pub struct IndirectPeer {
     pub round_trip_micros: Option<u64>,
     /// Whether frames are encrypted with a key that no relay has.
     pub is_end_to_end: bool,
-    /// Size of the largest inner packet, in bytes. Only known once the hosts share an end-to-end key.
+    /// Size of the largest inner packet, in bytes. Only known once the hosts share an end-to-end
+    /// key.
     #[serde(rename = "MTU")]
     pub mtu: Option<u32>,
 }

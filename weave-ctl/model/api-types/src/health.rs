@@ -29,8 +29,8 @@ pub struct ProcessStatus {
     /// Reason why nothing can be saved, and the remedy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unsaved: Option<String>,
-    /// Whether the host has lost its saved data, and is waiting for a peer to tell it how the address
-    /// range is divided.
+    /// Whether the host has lost its saved data, and is waiting for a peer to tell it how the
+    /// address range is divided.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_data_lost: bool,
     /// What the host is waiting for, while it is paused after a restore from a backup.
@@ -114,11 +114,12 @@ pub struct RemotePeerStatus {
     /// Host that relays the frames, if they don't go directly even though there is a connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub relay: Option<crate::Relay>,
-    /// Address to which frames are sent, if it has a different IP address than the control connection.
+    /// Address to which frames are sent, if it has a different IP address than the control
+    /// connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path_address: Option<std::net::SocketAddr>,
-    /// Shortest recent round-trip time, in microseconds. It is measured on the TCP connection, or with
-    /// probes if frames take a different route.
+    /// Shortest recent round-trip time, in microseconds. It is measured on the TCP connection, or
+    /// with probes if frames take a different route.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round_trip_micros: Option<u64>,
     /// Traffic to and from the neighbour, by overlay.
@@ -190,7 +191,8 @@ pub struct UnallowedAddress {
     pub address: std::net::IpAddr,
     /// Peer name of the host that owns the address.
     pub owner: Option<String>,
-    /// Whether the address is the gateway of a named network. No grant can allow the use of a gateway.
+    /// Whether the address is the gateway of a named network. No grant can allow the use of a
+    /// gateway.
     #[serde(default)]
     pub is_gateway: bool,
     pub seconds_ago: u64,
@@ -238,9 +240,11 @@ pub enum Notice {
     LocalBridges(String),
     /// A subnet overlaps the default subnet.
     NotIsolated(String),
-    /// A network that Docker marks as internal is part of weave's default network, so it isn't isolated.
+    /// A network that Docker marks as internal is part of weave's default network, so it isn't
+    /// isolated.
     NotInternal(String),
-    /// The Docker API proxy did not attach a container, because it is on one of Docker's own networks.
+    /// The Docker API proxy did not attach a container, because it is on one of Docker's own
+    /// networks.
     PassedOver(String),
     /// Weave's own firewall rules drop the packets of a sender that may be a peer.
     PeerDropped(String),
@@ -318,8 +322,8 @@ pub struct LostAddress {
     /// Shortened ID of the container on the other host; empty if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub their_ident: String,
-    /// Whether the container is kept disconnected, so that it doesn't use the address. Only ephemeral
-    /// hosts do this.
+    /// Whether the container is kept disconnected, so that it doesn't use the address. Only
+    /// ephemeral hosts do this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_disconnected: bool,
     /// Time since the detection, in seconds.

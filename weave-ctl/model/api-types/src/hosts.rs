@@ -9,8 +9,8 @@ use crate::Report;
 use crate::v1::cluster::Grants;
 
 impl Report {
-    /// Returns the IP addresses of all other hosts: the addresses in use for hosts that are reachable,
-    /// and the last known addresses for hosts that are down.
+    /// Returns the IP addresses of all other hosts: the addresses in use for hosts that are
+    /// reachable, and the last known addresses for hosts that are down.
     #[must_use]
     pub fn peer_addresses(&self) -> BTreeSet<IpAddr> {
         let connected = self
@@ -61,8 +61,8 @@ pub struct Cluster {
     pub fingerprint: String,
     /// Public key of this host, in hexadecimal digits.
     pub key: String,
-    /// Whether hosts must authenticate with a key. Until the cluster is locked, the password is also
-    /// accepted.
+    /// Whether hosts must authenticate with a key. Until the cluster is locked, the password is
+    /// also accepted.
     pub locked: bool,
     /// If this host is excluded from the cluster, the reason and the remedy.
     #[serde(rename = "ShutOut")]

@@ -59,7 +59,8 @@ pub struct Ipam {
     /// daemon.
     #[serde(skip)]
     pub can_create_ring: bool,
-    /// While this host is leaving: the peer that inherits its addresses, until that peer confirms it.
+    /// While this host is leaving: the peer that inherits its addresses, until that peer confirms
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unconfirmed_heir: Option<String>,
     /// Extension: neighbours whose ring cannot be merged with this peer's.

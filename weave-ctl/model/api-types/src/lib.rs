@@ -221,8 +221,8 @@ pub struct Router {
     /// Learned MAC addresses.
     #[serde(rename = "MACs", with = "nullable")]
     pub macs: Vec<Mac>,
-    /// Extension: targets whose names are unresolved, each with the reason. The reason is `null` until
-    /// the first DNS reply arrives.
+    /// Extension: targets whose names are unresolved, each with the reason. The reason is `null`
+    /// until the first DNS reply arrives.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unresolved: BTreeMap<String, Option<String>>,
     /// Extension: reason why this peer has changed its name.
@@ -240,8 +240,8 @@ pub struct Router {
     /// Extension: peers that are reachable without a TCP connection, and not idle.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub indirect_peers: Vec<IndirectPeer>,
-    /// Extension: names of reachable peers to which no path has been set up. In a large cluster, paths
-    /// are only set up when the first packet is sent.
+    /// Extension: names of reachable peers to which no path has been set up. In a large cluster,
+    /// paths are only set up when the first packet is sent.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub idle_peers: BTreeSet<String>,
     /// Extension: all paths to each weave peer, as at `/v1/paths`.
@@ -366,8 +366,8 @@ pub struct Dns {
     /// All entries, including deleted ones.
     #[serde(with = "nullable")]
     pub entries: Vec<DnsEntry>,
-    /// Number of this peer's live entries. It is only set in reports made for the metrics, which leave
-    /// `entries` empty.
+    /// Number of this peer's live entries. It is only set in reports made for the metrics, which
+    /// leave `entries` empty.
     #[serde(skip)]
     pub own_live: Option<usize>,
     /// Extension: number of queries since the start, by result.

@@ -31,7 +31,8 @@ pub struct Policy {
 pub const TOO_LARGE: &str = "the container's traffic is denied, because its network policies need more entries than the \
                              kernel's maps have: use fewer ports, address blocks or peers";
 
-/// Container whose traffic is denied entirely, because its policy rules don't fit into the BPF maps.
+/// Container whose traffic is denied entirely, because its policy rules don't fit into the BPF
+/// maps.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ClosedContainer {
@@ -60,8 +61,8 @@ pub struct PolicyUsage {
     pub restricted: usize,
     /// Number of entries in the map of rules.
     pub rule_entries: usize,
-    /// Number of live entries in the fullest flow table. Each container has flow tables that track its
-    /// connections, so that replies are allowed.
+    /// Number of live entries in the fullest flow table. Each container has flow tables that track
+    /// its connections, so that replies are allowed.
     pub flows: usize,
     /// Capacity of each flow table.
     pub flow_capacity: u32,

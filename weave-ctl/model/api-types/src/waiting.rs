@@ -69,7 +69,8 @@ impl Report {
 
         AddressWait {
             reason: format!("{reason}{failed}; 'weave doctor' says what to do"),
-            // If other hosts are connected, they may soon reach a decision without the missing ones.
+            // If other hosts are connected, they may soon reach a decision without the missing
+            // ones.
             needs_peer: needs_peer && (is_withheld || self.router.peers.len() <= 1),
         }
     }

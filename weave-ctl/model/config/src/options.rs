@@ -1,5 +1,5 @@
-//! Definition of all options, as the fields of `Config`. The doc comments on the fields are the help
-//! texts that users see. The constants list the options that get special treatment.
+//! Definition of all options, as the fields of `Config`. The doc comments on the fields are the
+//! help texts that users see. The constants list the options that get special treatment.
 #![allow(
     rustdoc::broken_intra_doc_links,
     reason = "help texts have square brackets"

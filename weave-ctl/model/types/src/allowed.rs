@@ -10,16 +10,18 @@ use crate::name::PeerName;
 /// Allowed addresses of all hosts, including this one. All prefixes are without host bits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AllowedAddresses {
-    /// Owner of each part of the allocation range, and of the IPv6 addresses derived from that part.
-    /// The prefixes are disjoint, and need not cover the range.
+    /// Owner of each part of the allocation range, and of the IPv6 addresses derived from that
+    /// part. The prefixes are disjoint, and need not cover the range.
     pub owners: BTreeMap<IpNetwork, PeerName>,
-    /// Additional prefixes that an admin has granted to hosts. A prefix may be granted to several hosts,
-    /// and may also have an owner. If a grant is wider than the allocation range, that range is cut out.
+    /// Additional prefixes that an admin has granted to hosts. A prefix may be granted to several
+    /// hosts, and may also have an owner. If a grant is wider than the allocation range, that range
+    /// is cut out.
     pub grants: BTreeSet<(PeerName, IpNetwork)>,
     /// Broadcast addresses of the subnets that this host uses, or was granted.
     pub broadcasts: BTreeSet<Ipv4Addr>,
-    /// For each host, the prefixes of named networks whose flooded frames must not be sent to it. These
-    /// are the networks outside the host's scope, and the external networks that it doesn't use.
+    /// For each host, the prefixes of named networks whose flooded frames must not be sent to it.
+    /// These are the networks outside the host's scope, and the external networks that it doesn't
+    /// use.
     pub hidden: BTreeSet<(PeerName, IpNetwork)>,
 }
 

@@ -97,7 +97,8 @@ impl Fallback {
         }
     }
 
-    /// Returns whether the fast path has simply not answered yet, which is normal for a new connection.
+    /// Returns whether the fast path has simply not answered yet, which is normal for a new
+    /// connection.
     #[must_use]
     pub fn is_initial(&self) -> bool {
         match self.symptom() {

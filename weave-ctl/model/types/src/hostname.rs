@@ -8,8 +8,8 @@ const MAX_LABEL: usize = 63;
 /// Maximum length of a name without its final dot, in bytes (RFC 1035, 2.3.4).
 const MAX_NAME: usize = 253;
 
-/// DNS name as a user has written it: labels of letters, digits, `-` and `_`, with an optional final
-/// dot. RFC 1123 forbids `_` in host names, but Docker permits it in container names.
+/// DNS name as a user has written it: labels of letters, digits, `-` and `_`, with an optional
+/// final dot. RFC 1123 forbids `_` in host names, but Docker permits it in container names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hostname(String);
 

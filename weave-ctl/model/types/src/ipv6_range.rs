@@ -97,9 +97,9 @@ impl Ipv6Range {
         self.prefix
     }
 
-    /// Returns the IPv6 address derived from an IPv4 address, or `None` if the address is outside the
-    /// `segments`. Each IPv4 subnet maps to an IPv6 subnet of the same size, so containers share a
-    /// subnet either in both families or in neither.
+    /// Returns the IPv6 address derived from an IPv4 address, or `None` if the address is outside
+    /// the `segments`. Each IPv4 subnet maps to an IPv6 subnet of the same size, so containers
+    /// share a subnet either in both families or in neither.
     #[must_use]
     pub fn implied(&self, cidr: Cidr) -> Option<Ipv6Network> {
         let (segment, first) = self.segments().find(|(segment, _)| {
@@ -134,8 +134,8 @@ impl Ipv6Range {
     /// Checks an address that a user wants to give to a container or to the bridge.
     ///
     /// # Errors
-    /// If the address is an IPv6 address that is derived from an IPv4 address. Whichever container gets
-    /// that IPv4 address would have it too.
+    /// If the address is an IPv6 address that is derived from an IPv4 address. Whichever container
+    /// gets that IPv4 address would have it too.
     pub fn check_given(&self, address: IpNetwork) -> Result<(), ImpliedAddress> {
         let IpNetwork::V6(address) = address else {
             return Ok(());
@@ -164,8 +164,9 @@ impl Ipv6Range {
         all
     }
 
-    /// Returns the IPv4 subnets that map to IPv6, each with the IPv6 address at which its mapping starts.
-    /// These are the allocation range, and the external `pool` if the prefix has room for it.
+    /// Returns the IPv4 subnets that map to IPv6, each with the IPv6 address at which its mapping
+    /// starts. These are the allocation range, and the external `pool` if the prefix has room for
+    /// it.
     pub fn segments(&self) -> impl Iterator<Item = (Cidr, Ipv6Addr)> + use<> {
         let first = self.prefix.ip();
         let external = pool(self.range, self.range, true).and_then(|pool| {

@@ -143,10 +143,10 @@ pub struct ShortId(u16);
 impl ShortId {
     /// Number of possible IDs.
     pub const COUNT: usize = 1 << 12;
-    /// IDs that weave chooses from, as long as one of them is free. The lower IDs trigger a kernel bug
-    /// (Linux 6.12.114 to 6.12.120): with ESP offload, the kernel reads the first four bits of the VNI as
-    /// a TCP header length, and drops GSO packets if it is below 5. The VNI begins with the
-    /// destination's ID (docs/reference/encryption.md).
+    /// IDs that weave chooses from, as long as one of them is free. The lower IDs trigger a kernel
+    /// bug (Linux 6.12.114 to 6.12.120): with ESP offload, the kernel reads the first four bits of
+    /// the VNI as a TCP header length, and drops GSO packets if it is below 5. The VNI begins with
+    /// the destination's ID (docs/reference/encryption.md).
     pub const PREFERRED: std::ops::Range<u16> = 0x500..Self::COUNT as u16;
 
     /// Creates an ID; `None` above 4095 (wire.md 12.12: such an ID is treated as absent).

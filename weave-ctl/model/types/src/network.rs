@@ -52,8 +52,8 @@ const FALLBACK_POOL: Cidr = Cidr {
 };
 
 /// Returns the *pool* from which networks get their subnets, unless the user specifies one. This is
-/// the `free_half` of the allocation range if there is one, and otherwise a block outside the range.
-/// Such an external pool requires host keys, so without them the result is `None`.
+/// the `free_half` of the allocation range if there is one, and otherwise a block outside the
+/// range. Such an external pool requires host keys, so without them the result is `None`.
 #[must_use]
 pub fn pool(range: Cidr, default_subnet: Cidr, has_host_keys: bool) -> Option<Cidr> {
     let inside = free_half(range, default_subnet);
@@ -170,10 +170,11 @@ impl fmt::Display for NetworkName {
 pub struct Network {
     pub name: NetworkName,
     pub subnet: Cidr,
-    /// Whether the network is closed: its containers can't reach anything outside the subnet through it.
+    /// Whether the network is closed: its containers can't reach anything outside the subnet
+    /// through it.
     pub internal: bool,
-    /// Address of the default gateway, which Docker provides on each host for the local containers. It
-    /// is never allocated to a container.
+    /// Address of the default gateway, which Docker provides on each host for the local containers.
+    /// It is never allocated to a container.
     ///
     /// A network that was migrated from Weave Net has no gateway, because any of its addresses may
     /// already be assigned to a container.
@@ -182,8 +183,8 @@ pub struct Network {
 }
 
 impl Network {
-    /// Returns the gateway's address with the subnet's prefix length. A gateway outside the subnet can
-    /// only come from a forged record, and is ignored.
+    /// Returns the gateway's address with the subnet's prefix length. A gateway outside the subnet
+    /// can only come from a forged record, and is ignored.
     #[must_use]
     pub fn gateway_address(&self) -> Option<Cidr> {
         let addr = self
@@ -200,7 +201,8 @@ impl Network {
 /// Gateway that a client expects of a network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum GatewayChoice {
-    /// Accept the gateway of the existing network. A new network uses the first address of its subnet.
+    /// Accept the gateway of the existing network. A new network uses the first address of its
+    /// subnet.
     #[default]
     Automatic,
     /// Exactly this address.
@@ -251,14 +253,14 @@ pub enum NetworkReference {
     /// A network of the host's Docker engine, with a key of up to 160 bytes by which the plugin
     /// knows it.
     Docker(String),
-    /// Addresses in the network that are allocated on the host. The daemon adds and removes this holder
-    /// automatically. A client can also request it, to keep a new network alive for a minute until it
-    /// has allocated the first address.
+    /// Addresses in the network that are allocated on the host. The daemon adds and removes this
+    /// holder automatically. A client can also request it, to keep a new network alive for a minute
+    /// until it has allocated the first address.
     Addresses,
 }
 
-/// Whether a network conflicts with another network. Conflicts only arise when hosts create networks
-/// while they can't reach each other.
+/// Whether a network conflicts with another network. Conflicts only arise when hosts create
+/// networks while they can't reach each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NetworkStanding {
     Active,
@@ -352,8 +354,8 @@ impl Networks {
         self
     }
 
-    /// Returns whether a subnet is outside the allocation range. This is always false if the cluster
-    /// doesn't allow external networks.
+    /// Returns whether a subnet is outside the allocation range. This is always false if the
+    /// cluster doesn't allow external networks.
     #[must_use]
     pub fn is_external(&self, subnet: Cidr) -> bool {
         self.range.is_some_and(|range| !range.overlaps(subnet))
@@ -372,8 +374,8 @@ impl Networks {
         self.is_external(subnet) && !self.is_in_pool(subnet)
     }
 
-    /// Returns whether a subnet is acceptable for a named network. Overlaps with existing networks are
-    /// not checked.
+    /// Returns whether a subnet is acceptable for a named network. Overlaps with existing networks
+    /// are not checked.
     #[must_use]
     pub fn admits(&self, subnet: Cidr) -> bool {
         let covers_pool = self.pool.is_some_and(|pool| subnet.includes(pool));
@@ -419,15 +421,16 @@ impl Networks {
         self.disjoint().filter(|entry| !self.applies(entry))
     }
 
-    /// Returns whether this host has to isolate a network. That is true for all networks except external
-    /// ones that this host doesn't use.
+    /// Returns whether this host has to isolate a network. That is true for all networks except
+    /// external ones that this host doesn't use.
     #[must_use]
     pub fn applies(&self, entry: &NetworkEntry) -> bool {
         !entry.local.is_empty() || !self.is_external(entry.network.subnet)
     }
 
     /// Returns a non-overlapping selection of the cluster's networks, in ascending order. A blocked
-    /// network is only included if this host uses it, and then replaces the networks that it overlaps.
+    /// network is only included if this host uses it, and then replaces the networks that it
+    /// overlaps.
     pub fn disjoint(&self) -> impl Iterator<Item = &NetworkEntry> {
         self.subnets
             .iter()
@@ -442,8 +445,8 @@ impl Networks {
         })
     }
 
-    /// Returns the named network that contains an address, or `None` for the default network. An IPv6
-    /// address is looked up by the IPv4 address from which it is derived.
+    /// Returns the named network that contains an address, or `None` for the default network. An
+    /// IPv6 address is looked up by the IPv4 address from which it is derived.
     #[must_use]
     pub fn at(&self, ip: IpAddr) -> Option<&NetworkEntry> {
         let addr = self.to_ipv4(ip)?;
@@ -467,7 +470,8 @@ impl Networks {
             .is_some_and(|entry| entry.network.gateway == self.to_ipv4(ip))
     }
 
-    /// Returns an IPv4 address unchanged, and maps an IPv6 address to the IPv4 address it derives from.
+    /// Returns an IPv4 address unchanged, and maps an IPv6 address to the IPv4 address it derives
+    /// from.
     fn to_ipv4(&self, ip: IpAddr) -> Option<Address> {
         match ip {
             IpAddr::V4(ip) => Some(ip.into()),

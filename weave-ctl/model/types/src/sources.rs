@@ -134,12 +134,12 @@ impl Sources {
         }
     }
 
-    /// Returns the address ranges that remain after removing the addresses in `given` from the networks.
-    /// If there is an IPv4 network, 0.0.0.0 is included too, because DHCP clients send from it (RFC 2131,
-    /// 4.1).
+    /// Returns the address ranges that remain after removing the addresses in `given` from the
+    /// networks. If there is an IPv4 network, 0.0.0.0 is included too, because DHCP clients send
+    /// from it (RFC 2131, 4.1).
     ///
-    /// Only a limited number of ranges can be enforced, so the most useful come first: whole networks,
-    /// and then the other ranges by decreasing size.
+    /// Only a limited number of ranges can be enforced, so the most useful come first: whole
+    /// networks, and then the other ranges by decreasing size.
     #[must_use]
     pub fn ranges(&self, given: &BTreeSet<IpAddr>) -> Vec<RangeInclusive<IpAddr>> {
         let unspecified = IpNetwork::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED));

@@ -21,8 +21,8 @@ pub fn render<const N: usize>(
     layout(usize::MAX, headings, rows).concat()
 }
 
-/// Like `render`, but for a screen that is `limit` columns wide. Returns one string for the headings,
-/// followed by one for each row.
+/// Like `render`, but for a screen that is `limit` columns wide. Returns one string for the
+/// headings, followed by one for each row.
 ///
 /// No cell is cut, so names can be copied. If the table is too wide, its widest columns shrink, and
 /// a row continues on the next line after a cell that overflows, as in `df`.

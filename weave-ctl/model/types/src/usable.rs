@@ -36,8 +36,8 @@ fn refuse_if(is_wrong: bool, value: impl Display, why: impl Display) -> Checked 
     }
 }
 
-/// Checks a subnet for containers. They treat the whole subnet as directly connected, so it must not
-/// include any special-purpose addresses.
+/// Checks a subnet for containers. They treat the whole subnet as directly connected, so it must
+/// not include any special-purpose addresses.
 ///
 /// # Errors
 /// If it includes unspecified, loopback, multicast or IPv4-mapped addresses.
@@ -121,8 +121,8 @@ pub fn server(ip: IpAddr) -> Checked {
     refuse_if(ip.to_canonical().is_multicast(), ip, why)
 }
 
-/// Like `server`, but also accepts the unspecified address, which means "all addresses". Use this for
-/// a listen address, or for the first address of a subnet of hosts.
+/// Like `server`, but also accepts the unspecified address, which means "all addresses". Use this
+/// for a listen address, or for the first address of a subnet of hosts.
 ///
 /// # Errors
 /// If it is a multicast address, or 255.255.255.255.
@@ -134,7 +134,8 @@ pub fn host_or_all(ip: IpAddr) -> Checked {
     }
 }
 
-/// Checks a listen address of the form `[HOST]:PORT`. Anything else, such as a socket path, is accepted.
+/// Checks a listen address of the form `[HOST]:PORT`. Anything else, such as a socket path, is
+/// accepted.
 ///
 /// # Errors
 /// As [`host_or_all`], or if the port is 0.
@@ -186,8 +187,8 @@ pub fn not_isolated(subnet: Cidr, default: Cidr) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Asserts that `rule` accepts the values in `good`, and refuses each list of values in `bad` with
-    /// an error that contains the given text. Values are separated by spaces.
+    /// Asserts that `rule` accepts the values in `good`, and refuses each list of values in `bad`
+    /// with an error that contains the given text. Values are separated by spaces.
     fn check(rule: impl Fn(&str) -> Checked, good: &str, bad: &[(&str, &str)]) {
         for text in good.split(' ') {
             assert_eq!(rule(text), Ok(()), "{text}");

@@ -144,7 +144,8 @@ pub enum FindingCode {
 }
 
 impl FindingCode {
-    /// Returns the kinds of finding on the same host that can cause this one. The relation has no cycles.
+    /// Returns the kinds of finding on the same host that can cause this one. The relation has no
+    /// cycles.
     #[must_use]
     pub fn causes(self) -> &'static [Self] {
         match self {
@@ -166,8 +167,9 @@ impl FindingCode {
             Self::NoQuorum | Self::AllOwnersUnreachable => {
                 &[Self::PasswordDiffers, Self::IncompatibleVersion]
             }
-            // Every host notices that an owner of addresses is missing, but only some hosts dial it. So
-            // treat the finding about the owner as the cause, which makes all hosts report the same.
+            // Every host notices that an owner of addresses is missing, but only some hosts dial
+            // it. So treat the finding about the owner as the cause, which makes all hosts report
+            // the same.
             Self::TargetUnreachable | Self::PeerNotAnswering => {
                 &[Self::OwnerUnreachable, Self::AllOwnersUnreachable]
             }

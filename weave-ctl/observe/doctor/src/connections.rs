@@ -27,8 +27,8 @@ struct LostPeers<'a> {
 }
 
 impl CheckInput<'_> {
-    /// Returns the target that resolves to `address`, as the user wrote it. Returns `None` for a peer
-    /// that was discovered.
+    /// Returns the target that resolves to `address`, as the user wrote it. Returns `None` for a
+    /// peer that was discovered.
     pub(super) fn target(&self, address: &str) -> Option<String> {
         let dialled: SocketAddr = address.parse().ok()?;
 
@@ -188,10 +188,11 @@ fn report_lost_peers(
         });
     }
 
-    // If some peer in the topology isn't connected directly, the topology check reports that instead.
+    // If some peer in the topology isn't connected directly, the topology check reports that
+    // instead.
     if view.remotes().next().is_some() && view.remotes().count() + 1 >= router.peers.len() {
-        // This is only a note, because hosts may leave for good, and peers may report addresses that
-        // only they can reach.
+        // This is only a note, because hosts may leave for good, and peers may report addresses
+        // that only they can reach.
         let what = format!(
             "peers that this host has learnt of do not answer: {}",
             list(&attempts)

@@ -1,6 +1,6 @@
-//! Checks of this host's daemon. If it has sent a report, they verify that it is the expected daemon
-//! and is healthy. Otherwise they look for the reason why it doesn't answer or can't start, such as
-//! an occupied port or a damaged data file.
+//! Checks of this host's daemon. If it has sent a report, they verify that it is the expected
+//! daemon and is healthy. Otherwise they look for the reason why it doesn't answer or can't start,
+//! such as an occupied port or a damaged data file.
 
 use weave_api_types::Report;
 

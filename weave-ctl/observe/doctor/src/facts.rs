@@ -71,8 +71,8 @@ pub struct HostFacts {
     pub port_rules: PortRules,
     /// Firewall tables of other programs that drop traffic of containers.
     pub blocking_chains: Vec<BlockingChain>,
-    /// Firewall chains and tc filters of other programs that no longer see containers' packets, because
-    /// weave bypasses the network stack.
+    /// Firewall chains and tc filters of other programs that no longer see containers' packets,
+    /// because weave bypasses the network stack.
     pub skipped: Vec<String>,
     /// Overlap of the allocation range with the host's routes.
     pub overlap: Option<RouteOverlap>,
@@ -103,8 +103,8 @@ pub struct RouteOverlap {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressOwnerFacts {
     pub name: String,
-    /// Whether the container runtime requests the addresses, so that the container must be restarted to
-    /// get new ones.
+    /// Whether the container runtime requests the addresses, so that the container must be
+    /// restarted to get new ones.
     pub needs_restart: bool,
 }
 
@@ -189,8 +189,8 @@ pub enum DataFileState {
     Good,
     /// The file is damaged, with the reason and what to do.
     Bad(String),
-    /// Another version of weave wrote the file in a format that this version can't read. The string has
-    /// the details.
+    /// Another version of weave wrote the file in a format that this version can't read. The string
+    /// has the details.
     Incompatible(String),
 }
 

@@ -126,8 +126,8 @@ impl Finding {
                     .any(|subject| earlier.subjects.contains(subject)))
     }
 
-    /// Returns the codes of the findings in `all` that explain this one. A cause must be at least as
-    /// severe as this finding, and the causes together must cover all of its subjects.
+    /// Returns the codes of the findings in `all` that explain this one. A cause must be at least
+    /// as severe as this finding, and the causes together must cover all of its subjects.
     fn causes(&self, all: &[Self]) -> Vec<FindingCode> {
         let causes: Vec<_> = all
             .iter()

@@ -292,7 +292,8 @@ fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
     }
 }
 
-/// Checks that the bridge exists and is up, and that its ports are attached and have their programs.
+/// Checks that the bridge exists and is up, and that its ports are attached and have their
+/// programs.
 fn bridge(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) {
     let name = &facts.bridge_name;
 

@@ -55,8 +55,8 @@ impl CheckInput<'_> {
         })
     }
 
-    /// Returns the command that removes a host, with a placeholder for its name. The command depends on
-    /// whether the cluster uses host keys.
+    /// Returns the command that removes a host, with a placeholder for its name. The command
+    /// depends on whether the cluster uses host keys.
     pub(super) fn removal_command(&self) -> &'static str {
         match self.report.cluster {
             Some(_) => "weave revoke NAME, on an admin",

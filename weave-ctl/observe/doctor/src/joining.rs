@@ -1,6 +1,6 @@
 //! The summary that `weave launch` prints once the daemon has started. `describe` turns the report
-//! into a `JoinSummary`: whether the host has joined, over which paths, what is wrong, and what to do
-//! next. It reuses some of `doctor`'s checks, with shorter wording.
+//! into a `JoinSummary`: whether the host has joined, over which paths, what is wrong, and what to
+//! do next. It reuses some of `doctor`'s checks, with shorter wording.
 
 use std::collections::BTreeMap;
 
@@ -130,7 +130,8 @@ fn in_state(report: &Report, state: State) -> impl Iterator<Item = &Connection> 
         .filter(move |connection| connection.state == state)
 }
 
-/// Returns the problems of the connections. `pending` lists the connections that carry no traffic yet.
+/// Returns the problems of the connections. `pending` lists the connections that carry no traffic
+/// yet.
 fn problems(
     view: &CheckInput<'_>,
     pending: &[&Connection],

@@ -48,8 +48,8 @@ struct CheckInput<'a> {
     report: &'a Report,
     facts: &'a HostFacts,
     names: PeerNicknames,
-    /// Roles in the roster, by peer name. A name can have several roles, because a member may reuse the
-    /// name of a revoked host.
+    /// Roles in the roster, by peer name. A name can have several roles, because a member may reuse
+    /// the name of a revoked host.
     roles: BTreeMap<&'a str, Vec<Role>>,
 }
 
@@ -120,8 +120,8 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
     found
 }
 
-/// Returns the problems and warnings that `weave status` shows. These are the `findings` that can be
-/// derived from the report alone and are not temporary. Sharing the checks ensures that `doctor`
+/// Returns the problems and warnings that `weave status` shows. These are the `findings` that can
+/// be derived from the report alone and are not temporary. Sharing the checks ensures that `doctor`
 /// reports every problem that `status` shows.
 #[must_use]
 pub fn problems(report: &Report) -> Vec<String> {

@@ -55,8 +55,8 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
         let finding = Finding::note(FindingCode::MtuTooLarge, what)
             .why("larger packets to these hosts are rejected as too big, and the sender retries with smaller ones; or they are fragmented in userspace, which is slow")
             .run("raise the MTU of routers, tunnels and switches between the hosts, if it is smaller than that of the hosts");
-        // Only suggest a smaller MTU if it is large enough for IPv6. Otherwise containers would lose
-        // their IPv6 addresses.
+        // Only suggest a smaller MTU if it is large enough for IPv6. Otherwise containers would
+        // lose their IPv6 addresses.
         found.push(match mtu.saturating_sub(overhead) {
             fits @ IPV6_MIN_MTU.. => {
                 finding.run(format!("or: weave options set --mtu {fits} on all hosts"))

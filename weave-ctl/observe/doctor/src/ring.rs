@@ -21,8 +21,8 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     if let Some(ipam) = &view.report.ipam {
         conflicts(view, ipam, &mut found);
         lost_addresses(view, ipam, &mut found);
-        // A host whose allocation is paused may have an outdated ring, so don't report missing owners.
-        // Another finding explains the pause and what to do about it.
+        // A host whose allocation is paused may have an outdated ring, so don't report missing
+        // owners. Another finding explains the pause and what to do about it.
         if !ipam.withheld {
             unreachable_owners(view, ipam, &mut found);
         }
@@ -51,7 +51,8 @@ fn conflicts(view: &CheckInput<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
                     .run("weave-ctl doctor --fix, here")
                     .fix(Fix::Adopt { peer })
             }
-            // Offer no fix here: the finding about the peer to adopt has one, which solves this too.
+            // Offer no fix here: the finding about the peer to adopt has one, which solves this
+            // too.
             Some(_) => finding,
             None if view.is_weave_net(&conflict.peer) => finding
                 .run(format!(

@@ -118,8 +118,8 @@ fn free_space(view: &CheckInput<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         total: ipam.range_num_ips,
     });
 
-    // The addresses of revoked hosts will soon be taken over, so count them as free. Another finding
-    // reports them until then.
+    // The addresses of revoked hosts will soon be taken over, so count them as free. Another
+    // finding reports them until then.
     let returning = view.addresses_of_revoked_hosts();
     let subnet = default_subnet(ipam).filter(|space| space.is_low(returning));
     let whole = whole.filter(|space| space.is_low(returning));

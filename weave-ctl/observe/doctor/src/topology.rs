@@ -1,6 +1,6 @@
-//! Checks of the cluster's topology, based on the list of connections that each peer publishes. They
-//! find connections that only one side reports, a host at its connection limit, and peers that are
-//! only reachable through a relay or not at all.
+//! Checks of the cluster's topology, based on the list of connections that each peer publishes.
+//! They find connections that only one side reports, a host at its connection limit, and peers that
+//! are only reachable through a relay or not at all.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,6 @@
-//! Reduces the findings of all hosts to their root causes, for `weave doctor --all`. One fault often
-//! produces findings on many hosts. `ClusterView::causes` follows each finding to the one that
-//! explains it, and merges those into one `RootCause` each. This module does no I/O.
+//! Reduces the findings of all hosts to their root causes, for `weave doctor --all`. One fault
+//! often produces findings on many hosts. `ClusterView::causes` follows each finding to the one
+//! that explains it, and merges those into one `RootCause` each. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -50,8 +50,8 @@ struct CauseKey<'a> {
 impl<'a> Reported<'a> {
     fn key(self) -> CauseKey<'a> {
         let Self { host, finding } = self;
-        // Findings about the same subject are worded differently on each host (ages, counts), so only
-        // compare the text of findings that concern just the reporting host.
+        // Findings about the same subject are worded differently on each host (ages, counts), so
+        // only compare the text of findings that concern just the reporting host.
         let is_shared = !finding.subjects.is_empty()
             || finding.code().is_some_and(FindingCode::is_cluster_wide);
         let is_mutual = finding.code().is_some_and(FindingCode::is_mutual);
@@ -110,8 +110,8 @@ impl ClusterView {
         causes
     }
 
-    /// Finds addresses that containers on several hosts have. A single host can only detect this for
-    /// containers with names in WeaveDNS, and the containers of a Docker swarm have none.
+    /// Finds addresses that containers on several hosts have. A single host can only detect this
+    /// for containers with names in WeaveDNS, and the containers of a Docker swarm have none.
     fn duplicate_addresses(&self) -> Vec<RootCause> {
         let mut users = BTreeMap::<IpAddr, BTreeMap<&str, &str>>::new();
         for host in &self.hosts {
@@ -236,8 +236,8 @@ fn explains_on_peer(candidate: Reported<'_>, reported: Reported<'_>, code: Findi
         return is_cause && concerns_host && theirs.severity() <= effect.severity();
     }
 
-    // Both hosts report the same problem about each other. Blame the peer if it has the problem with
-    // several hosts, and otherwise whichever has the lower name.
+    // Both hosts report the same problem about each other. Blame the peer if it has the problem
+    // with several hosts, and otherwise whichever has the lower name.
     let is_preferred = theirs.subjects.len() > 1 || peer.peer < host.peer;
     code.is_mutual() && theirs.subjects.contains(&host.peer) && is_preferred
 }

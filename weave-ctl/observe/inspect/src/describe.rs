@@ -338,8 +338,8 @@ fn link(connection: &Connection) -> Option<(String, Link)> {
 
 /// Returns all other known hosts, each with the reason to show if it doesn't answer the query.
 pub(crate) fn others(report: &Report, own: &Host) -> Vec<Silent> {
-    // Leave out revoked hosts, which stay in the ring until an admin has taken over their addresses.
-    // But keep a name that a current member has reused.
+    // Leave out revoked hosts, which stay in the ring until an admin has taken over their
+    // addresses. But keep a name that a current member has reused.
     let roster = report.cluster.iter().flat_map(|cluster| &cluster.hosts);
     let mut excluded: BTreeSet<_> = roster.clone().map(|host| &host.name).collect();
     for member in roster.filter(|host| !host.role.is_excluded()) {
@@ -395,8 +395,8 @@ fn ring_owner(report: &Report, address: IpAddr) -> Option<&str> {
     Some(&entry.peer)
 }
 
-/// Returns the containers of the hosts that didn't answer, as far as this host knows them from their
-/// gossiped labels and from WeaveDNS.
+/// Returns the containers of the hosts that didn't answer, as far as this host knows them from
+/// their gossiped labels and from WeaveDNS.
 pub(crate) fn elsewhere(report: &Report, world: &World, silent: &[Silent]) -> Vec<Container> {
     if silent.is_empty() {
         return Vec::new();

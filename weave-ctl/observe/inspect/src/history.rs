@@ -1,6 +1,6 @@
 //! The last hour of traffic on this host. An *aggregate* sums up all connections from one client to
-//! one port of a server. `AggregateHistory` stores them by minute, under the names that the two ends
-//! had at the time. This module does no I/O.
+//! one port of a server. `AggregateHistory` stores them by minute, under the names that the two
+//! ends had at the time. This module does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -188,9 +188,9 @@ impl AggregateHistory {
         self.lost.retain(|_, lost| lost.at + KEPT > now);
     }
 
-    /// Returns the aggregates that had traffic in the last `seconds`, with their counts for that period
-    /// (rounded out to whole minutes). Also returns a warning for each container whose connections were
-    /// discarded.
+    /// Returns the aggregates that had traffic in the last `seconds`, with their counts for that
+    /// period (rounded out to whole minutes). Also returns a warning for each container whose
+    /// connections were discarded.
     pub(crate) fn since(&self, now: u64, seconds: u64) -> (Vec<FlowAggregate>, Vec<String>) {
         let start = now.saturating_sub(seconds);
 

@@ -91,14 +91,14 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<HostRow> {
         };
 
         if host.role.is_excluded() {
-            // Drop the ring's row for the excluded host, unless the same machine has joined again with a
-            // new key and so has a role.
+            // Drop the ring's row for the excluded host, unless the same machine has joined again
+            // with a new key and so has a role.
             known.retain(|peer, other| *peer != host.name || other.role.is_some());
             row.path = HostPath::Excluded;
             rows.push(row);
         } else {
-            // The roster has no time for a host that left while this daemon was down. Fall back to the
-            // ring's time, which counts from the daemon's start.
+            // The roster has no time for a host that left while this daemon was down. Fall back to
+            // the ring's time, which counts from the daemon's start.
             let in_ring = known
                 .get(host.name.as_str())
                 .and_then(|owner| owner.down_seconds);
@@ -132,7 +132,8 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<HostRow> {
 }
 
 /// Returns whether a relayed path is encrypted. Each hop decides separately, and this host only
-/// knows about the first hop. So the result is `Some(false)` or `None` (unknown), never `Some(true)`.
+/// knows about the first hop. So the result is `Some(false)` or `None` (unknown), never
+/// `Some(true)`.
 fn encryption_via(relay: &str, report: &Report) -> Option<bool> {
     let (first_hop, _) = report
         .router

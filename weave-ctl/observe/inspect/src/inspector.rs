@@ -465,8 +465,8 @@ impl Inspector {
         Ok(own)
     }
 
-    /// Returns whether this host's list of members is current. After a restore from a backup it may not
-    /// be, and the host could mistake a revoked host for a member.
+    /// Returns whether this host's list of members is current. After a restore from a backup it may
+    /// not be, and the host could mistake a revoked host for a member.
     async fn knows_members(&self) -> bool {
         let own = self.0.node.report(ReportDetail::Metrics).await;
         own.is_ok_and(|own| own.report.restore().is_none())

@@ -125,8 +125,8 @@ impl ClusterView {
             .map_or(peer, |(_, name)| name)
     }
 
-    /// Returns all traffic, counted once. A call to a Kubernetes Service that is backed by pods only
-    /// appears as a call to the pod that received it.
+    /// Returns all traffic, counted once. A call to a Kubernetes Service that is backed by pods
+    /// only appears as a call to the pod that received it.
     #[must_use]
     pub fn aggregates(&self) -> Vec<FlowAggregate> {
         let mut all = self.merged();
@@ -134,16 +134,17 @@ impl ClusterView {
         all
     }
 
-    /// Merges the counts from the two ends of each aggregate. The server's count takes precedence, and
-    /// the client's count only adds the traffic that the server didn't see.
+    /// Merges the counts from the two ends of each aggregate. The server's count takes precedence,
+    /// and the client's count only adds the traffic that the server didn't see.
     pub(crate) fn merged(&self) -> Vec<FlowAggregate> {
         let all = self.hosts.iter().flat_map(|host| &host.aggregates).cloned();
         let (sent, received): (Vec<_>, Vec<_>) = all.partition(|aggregate| aggregate.at_client);
         let sent = summed(sent, End::clone);
         let mut merged = summed(received, End::clone);
 
-        // For a flow whose start wasn't seen, the roles of client and server are only a guess, which a
-        // malicious server could exploit. Keep such an aggregate only if the client's host confirms it.
+        // For a flow whose start wasn't seen, the roles of client and server are only a guess,
+        // which a malicious server could exploit. Keep such an aggregate only if the client's host
+        // confirms it.
         merged.retain(|key, aggregate| {
             aggregate.connections > 0
                 || aggregate.from.kind != Kind::Container
@@ -162,8 +163,8 @@ impl ClusterView {
                 Some(received) if sent.denied => received.add(&sent),
                 Some(received) => {
                     if is_refused {
-                        // Add nothing from the client. The hosts are read at different moments, so its surplus may
-                        // just be the latest denied attempts.
+                        // Add nothing from the client. The hosts are read at different moments, so
+                        // its surplus may just be the latest denied attempts.
                         sent.connections = 0;
                         sent.bytes = 0;
                     } else {
@@ -200,8 +201,8 @@ impl ClusterView {
         merged.into_values().collect()
     }
 
-    /// Returns the aggregates with the replicas of each service merged into one end. Addresses of other
-    /// hosts, and of containers on hosts that didn't answer, are replaced by their names.
+    /// Returns the aggregates with the replicas of each service merged into one end. Addresses of
+    /// other hosts, and of containers on hosts that didn't answer, are replaced by their names.
     pub fn folded(
         &self,
         aggregates: impl IntoIterator<Item = FlowAggregate>,

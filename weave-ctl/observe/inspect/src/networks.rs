@@ -10,8 +10,8 @@ use crate::messages::{Container, Membership};
 
 impl Membership {
     fn includes(&self, other: &Container) -> bool {
-        // A host, or a plain address from the user, has no list of networks, so compare its addresses with
-        // the subnet instead.
+        // A host, or a plain address from the user, has no list of networks, so compare its
+        // addresses with the subnet instead.
         if other.networks.is_empty()
             && let Some(subnet) = self.subnet
         {
@@ -64,8 +64,8 @@ impl Container {
         are_known && !self.networks.iter().any(|own| own.includes(other))
     }
 
-    /// Returns a copy with its addresses reordered for talking to `other`. Addresses on a network that
-    /// both share come first, or else those on the default network.
+    /// Returns a copy with its addresses reordered for talking to `other`. Addresses on a network
+    /// that both share come first, or else those on the default network.
     #[must_use]
     pub fn facing(&self, other: &Self) -> Self {
         let mut copy = self.clone();

@@ -185,8 +185,8 @@ pub(crate) async fn run(
     let Probe { address, test } = probe;
     let ifindex = world.port_of(address);
     let container = if ifindex.is_none() && world.host.contains(&address) {
-        // Only local commands may probe from the host's own namespace. Otherwise other hosts could scan
-        // this host's loopback interface and LAN.
+        // Only local commands may probe from the host's own namespace. Otherwise other hosts could
+        // scan this host's loopback interface and LAN.
         anyhow::ensure!(
             requester == RequestOrigin::ThisHost,
             "a host sends its own probes only for local commands"
@@ -237,8 +237,8 @@ pub(crate) async fn run(
     }))
 }
 
-/// Looks up the route to `to` in the namespace `ns`. `address` is the probe's address, and `ifindex`
-/// is the port of the container that has it, or `None` if it is the host's.
+/// Looks up the route to `to` in the namespace `ns`. `address` is the probe's address, and
+/// `ifindex` is the port of the container that has it, or `None` if it is the host's.
 async fn route(
     nl: &Netlink,
     ns: &Netns,
@@ -289,8 +289,8 @@ enum EchoSize {
     PathMtu,
 }
 
-/// Sends ICMP echo requests until one is answered (RFC 792, RFC 4443). With `EchoSize::PathMtu`, each
-/// request uses the kernel's current path MTU, so it shrinks after a "packet too big" error.
+/// Sends ICMP echo requests until one is answered (RFC 792, RFC 4443). With `EchoSize::PathMtu`,
+/// each request uses the kernel's current path MTU, so it shrinks after a "packet too big" error.
 fn echo(to: IpAddr, size: EchoSize) -> io::Result<Outcome> {
     let target = SocketAddr::new(to, 0);
     let id = rand::random::<[u8; 2]>();

@@ -41,8 +41,8 @@ const INTERVAL: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(50);
 /// Time for which bytes are counted after a question with [`Wanted::watch`].
 const WATCH: Duration = Duration::from_secs(15);
-/// Maximum time for which counts are delayed while their container's labels are unknown. Docker only
-/// reveals the labels after the container has started.
+/// Maximum time for which counts are delayed while their container's labels are unknown. Docker
+/// only reveals the labels after the container has started.
 const MAX_UNNAMED_TIME: Duration = Duration::from_secs(8);
 /// Maximum number of counts that are delayed in this way.
 const MAX_UNNAMED: usize = 4096;
@@ -122,7 +122,8 @@ pub(crate) struct Recorder<'a> {
     started: Instant,
     history: AggregateHistory,
     unnamed: Vec<UnnamedCounts>,
-    /// The containers as of the previous reading, which is needed to name those that have just stopped.
+    /// The containers as of the previous reading, which is needed to name those that have just
+    /// stopped.
     earlier: Option<(Instant, World)>,
 }
 
@@ -251,8 +252,8 @@ impl<'a> Recorder<'a> {
         }
 
         let mut world = with_ended(*self.daemon.node.policy_view().await?, &all, &queries);
-        // WeaveDNS only records lookups of outside names. To explain a denied connection to a container,
-        // also fetch the resolved names that the kernel knows.
+        // WeaveDNS only records lookups of outside names. To explain a denied connection to a
+        // container, also fetch the resolved names that the kernel knows.
         if all.iter().any(|counted| {
             counted.is_at_client()
                 && counted.is_denied()
@@ -266,8 +267,8 @@ impl<'a> Recorder<'a> {
             _ => World::default(),
         };
 
-        // On external networks that this host hasn't joined, treat only the contacted addresses as outside
-        // ones. The other containers there may still explain a denial at a published port.
+        // On external networks that this host hasn't joined, treat only the contacted addresses as
+        // outside ones. The other containers there may still explain a denial at a published port.
         let contacted: BTreeSet<_> = all.iter().map(UnnamedCounts::remote).collect();
         for snapshot in [&mut world, &mut earlier] {
             snapshot.exclude_unjoined(|address| contacted.contains(&address));
@@ -331,8 +332,8 @@ impl<'a> Recorder<'a> {
         Some(self.daemon.dns.as_ref()?.lookups())
     }
 
-    /// For each connection to an outside server, finds the DNS lookups that returned its address. They
-    /// are added to the counts, and to `world` so that rules for those names can be evaluated.
+    /// For each connection to an outside server, finds the DNS lookups that returned its address.
+    /// They are added to the counts, and to `world` so that rules for those names can be evaluated.
     fn add_lookups(&self, all: &mut [UnnamedCounts], world: &mut World, earlier: &World) {
         let Some(dns) = &self.daemon.dns else { return };
         for counted in all.iter_mut().filter(|counted| counted.is_at_client()) {
@@ -401,7 +402,8 @@ fn has_name_rules(world: &World, address: IpAddr) -> bool {
         .is_some()
 }
 
-/// Returns the view's containers, plus the stopped containers that still appear in counts or queries.
+/// Returns the view's containers, plus the stopped containers that still appear in counts or
+/// queries.
 fn with_ended(
     PolicyView {
         mut world, ended, ..
@@ -426,8 +428,9 @@ fn with_ended(
     world
 }
 
-/// If `counted` is a client's traffic to `service`, returns a copy that is addressed to the service's
-/// target. Policy must allow both the connection to the service and the one to its target.
+/// If `counted` is a client's traffic to `service`, returns a copy that is addressed to the
+/// service's target. Policy must allow both the connection to the service and the one to its
+/// target.
 fn behind(service: &ForwardedConnection, counted: &UnnamedCounts) -> Option<UnnamedCounts> {
     let is_meant = service.frontend == (counted.remote(), counted.key.port).into()
         && service.protocol == counted.key.protocol;

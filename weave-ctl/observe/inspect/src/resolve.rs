@@ -1,6 +1,6 @@
 //! Resolves the names that users give to commands into containers and hosts of a `ClusterView`
-//! (docs/reference/inspection.md). A container can be named by its own name, its service, a DNS name,
-//! an ID or an address. This module does no I/O.
+//! (docs/reference/inspection.md). A container can be named by its own name, its service, a DNS
+//! name, an ID or an address. This module does no I/O.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -27,8 +27,8 @@ impl Container {
         self.addresses.contains(&address) || self.former_addresses.contains(&address)
     }
 
-    /// Returns the DNS names that a client might use for this container, starting with `text`, the name
-    /// that the user gave. Returns an empty list if `text` is an address.
+    /// Returns the DNS names that a client might use for this container, starting with `text`, the
+    /// name that the user gave. Returns an empty list if `text` is an address.
     #[must_use]
     pub fn lookup_names(&self, text: &str) -> Vec<String> {
         if text.parse::<IpAddr>().is_ok() {
@@ -107,8 +107,9 @@ impl ClusterView {
             && strip_domain(text, &self.domain).is_none()
     }
 
-    /// Returns the containers with the `addresses` that a lookup of `text` returned, plus their replicas
-    /// of the same name. DNS omits replicas that are paused or cut off, but a test should report them.
+    /// Returns the containers with the `addresses` that a lookup of `text` returned, plus their
+    /// replicas of the same name. DNS omits replicas that are paused or cut off, but a test should
+    /// report them.
     #[must_use]
     pub fn containers_behind(&self, text: &str, addresses: &[IpAddr]) -> Vec<Container> {
         let services: BTreeSet<_> = self
@@ -118,8 +119,8 @@ impl ClusterView {
             .collect();
         let name = self.without_domain(text);
 
-        // If the name is a container's own name, don't include containers that merely have it as their
-        // `app` label. They are not its replicas.
+        // If the name is a container's own name, don't include containers that merely have it as
+        // their `app` label. They are not its replicas.
         let is_own_name = self
             .containers()
             .any(|container| container.has_any_address(addresses) && container.has_own_name(name));
@@ -158,8 +159,8 @@ impl ClusterView {
         })
     }
 
-    /// Returns the error for a name that matched no host. If several hosts share it as their nickname,
-    /// they are listed as `NICKNAME(PEER)`, so the name is ambiguous rather than unknown.
+    /// Returns the error for a name that matched no host. If several hosts share it as their
+    /// nickname, they are listed as `NICKNAME(PEER)`, so the name is ambiguous rather than unknown.
     fn unknown_or_shared(&self, text: &str) -> UnresolvedName {
         let nickname = text.strip_prefix("host:").unwrap_or(text);
         let peers: Vec<_> = self

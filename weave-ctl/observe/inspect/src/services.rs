@@ -38,8 +38,8 @@ pub struct BrokenService {
 }
 
 impl ClusterView {
-    /// Returns the call that a pod in the namespace `near` makes when it connects to a name or address.
-    /// Returns `None` if `text` doesn't refer to a Service.
+    /// Returns the call that a pod in the namespace `near` makes when it connects to a name or
+    /// address. Returns `None` if `text` doesn't refer to a Service.
     #[must_use]
     pub fn call(
         &self,
@@ -51,15 +51,16 @@ impl ClusterView {
             return self.in_other_namespace(text, near, port).map(Err);
         };
 
-        // A ClusterIP doesn't answer ICMP. So if pods have this name too, assume that the user means them.
+        // A ClusterIP doesn't answer ICMP. So if pods have this name too, assume that the user
+        // means them.
         if !has_ports(port.protocol) && self.resolve(text, Some(near)).is_ok() {
             return None;
         }
         Some(call(service, text.parse().ok(), port))
     }
 
-    /// Returns an explanation if a short name only matches a Service in another namespace, which the
-    /// pod's resolver would not find.
+    /// Returns an explanation if a short name only matches a Service in another namespace, which
+    /// the pod's resolver would not find.
     fn in_other_namespace(&self, text: &str, near: &str, port: Port) -> Option<BrokenService> {
         let mut services = self.kubernetes.as_ref()?.services.iter();
         let Service { namespace, .. } = services.find(|service| service.name == text)?;
@@ -82,8 +83,8 @@ impl ClusterView {
         })
     }
 
-    /// Follows Services of the type `ExternalName`, and returns the name that they finally point to. Any
-    /// other text is returned unchanged.
+    /// Follows Services of the type `ExternalName`, and returns the name that they finally point
+    /// to. Any other text is returned unchanged.
     #[must_use]
     pub fn follow_aliases<'a>(&'a self, text: &'a str, near: &str) -> &'a str {
         std::iter::successors(Some(text), |name| {
@@ -133,9 +134,9 @@ impl ClusterView {
         Ok(backends)
     }
 
-    /// Returns the aggregates with the ends that network policy sees. A call to a Service counts as a call
-    /// to each of its backends, since the next call may go to any of them. Also returns a warning, paired
-    /// with the caller, for each call that can't be translated.
+    /// Returns the aggregates with the ends that network policy sees. A call to a Service counts as
+    /// a call to each of its backends, since the next call may go to any of them. Also returns a
+    /// warning, paired with the caller, for each call that can't be translated.
     #[must_use]
     pub fn judged(&self) -> (Vec<FlowAggregate>, BTreeSet<(End, String)>) {
         let mut warnings = BTreeSet::new();
@@ -179,8 +180,8 @@ impl ClusterView {
             }
         }
 
-        // A backend also counts the probes that `weave ping` sent to its Service. Mark them as probes there
-        // too, so that they aren't mistaken for real traffic.
+        // A backend also counts the probes that `weave ping` sent to its Service. Mark them as
+        // probes there too, so that they aren't mistaken for real traffic.
         let mut probes = BTreeMap::<_, u64>::new();
         for ((key, _), aggregate) in &translated {
             let sum = probes.entry(key).or_default();
@@ -196,9 +197,10 @@ impl ClusterView {
         (direct, warnings)
     }
 
-    /// Returns whether connections that seem to come from a pod's own node may really come from outside
-    /// clients of a NodePort. The node masquerades those, and they need a rule. Calls from pods to the
-    /// NodePort look the same, so they are subtracted using the counts at the calling pods.
+    /// Returns whether connections that seem to come from a pod's own node may really come from
+    /// outside clients of a NodePort. The node masquerades those, and they need a rule. Calls from
+    /// pods to the NodePort look the same, so they are subtracted using the counts at the calling
+    /// pods.
     fn may_be_masqueraded(
         &self,
         directory: &ClusterDirectory,
@@ -232,8 +234,9 @@ impl ClusterView {
         aggregate.connections > by_pods
     }
 
-    /// Returns the connections that another node opens to backends on behalf of a client of its NodePort.
-    /// A backend on that node records them as coming from its own host, but they still need a rule.
+    /// Returns the connections that another node opens to backends on behalf of a client of its
+    /// NodePort. A backend on that node records them as coming from its own host, but they still
+    /// need a rule.
     fn passed_on(
         &self,
         directory: &ClusterDirectory,

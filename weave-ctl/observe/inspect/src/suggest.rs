@@ -2,8 +2,8 @@
 //!
 //! `suggest` writes one NetworkPolicy for each service, and a ClusterNetworkPolicy for the domains
 //! that it connects to. Traffic that no rule can or should allow gets a warning instead. The
-//! documents are then parsed again and checked against the observed traffic; a `Suggestion` contains
-//! the result.
+//! documents are then parsed again and checked against the observed traffic; a `Suggestion`
+//! contains the result.
 
 mod domains;
 mod workloads;
@@ -24,8 +24,8 @@ use crate::merge::some_of;
 use crate::messages::{End, FlowAggregate, Kind};
 use workloads::Workloads;
 
-/// First of the placeholder addresses that represent domains when a suggestion is checked. They come
-/// from the documentation prefix (RFC 3849).
+/// First of the placeholder addresses that represent domains when a suggestion is checked. They
+/// come from the documentation prefix (RFC 3849).
 const DOMAINS: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0);
 /// Maximum length of the part of a document's name that names the service.
 const MAX_NAME: usize = 50;
@@ -35,8 +35,8 @@ const MAX_NAME: usize = 50;
 pub struct Suggestion {
     /// Documents in YAML: one for each service, and another if it connects to domains.
     pub documents: Vec<String>,
-    /// For each service that connects to domains, a value for the label `weave.egress` that allows the
-    /// same egress traffic.
+    /// For each service that connects to domains, a value for the label `weave.egress` that allows
+    /// the same egress traffic.
     pub labels: BTreeMap<String, String>,
     /// Number of observed aggregates that the documents were found to allow.
     pub checked: usize,
@@ -50,8 +50,8 @@ pub struct Suggestion {
 type Rules = BTreeMap<String, BTreeSet<Port>>;
 
 /// Writes a NetworkPolicy for the service of each of `subjects`, and checks that it permits the
-/// `aggregates` that were allowed. `exported` lists the ports that `weave service` or Docker opens to
-/// everybody, and `running` lists all containers that a selector could match.
+/// `aggregates` that were allowed. `exported` lists the ports that `weave service` or Docker opens
+/// to everybody, and `running` lists all containers that a selector could match.
 ///
 /// # Errors
 /// Fails if a name or label is not valid in a document.
@@ -154,8 +154,8 @@ struct PolicyDraft<'a> {
     services: Services<'a>,
     /// Traffic that a rule allows.
     covered: Vec<&'a FlowAggregate>,
-    /// Traffic that doesn't prove that a rule is needed. Another replica, or a call through a Service,
-    /// may still lead to a rule that allows it.
+    /// Traffic that doesn't prove that a rule is needed. Another replica, or a call through a
+    /// Service, may still lead to a rule that allows it.
     unproven: Vec<&'a FlowAggregate>,
     warnings: BTreeSet<String>,
 }
@@ -347,7 +347,8 @@ impl<'a> TrafficSide<'a> {
             .then(|| format!("{what} is allowed, although a policy in audit mode would deny it"))
     }
 
-    /// Returns a warning if the rule has to identify the other end by its address instead of labels.
+    /// Returns a warning if the rule has to identify the other end by its address instead of
+    /// labels.
     fn address_warning(self) -> Option<String> {
         let Self {
             own,
@@ -442,7 +443,8 @@ fn left_out(unproven: &[&FlowAggregate], covered: &[&FlowAggregate]) -> Vec<Stri
     let mut unanswered = BTreeMap::<End, BTreeSet<String>>::new();
     for aggregate in unproven {
         let (client, server, port) = folded_ends(aggregate);
-        // Don't warn about ICMP, which `weave ping` sends in addition to the test that was asked for.
+        // Don't warn about ICMP, which `weave ping` sends in addition to the test that was asked
+        // for.
         if !has_ports(port.protocol) || allowed.contains(&folded_ends(aggregate)) {
             continue;
         }

@@ -117,8 +117,9 @@ impl RuntimeCall {
         matches!(self.command.as_str(), "DEL" | "teardown")
     }
 
-    /// Sends the call to the daemon. A daemon that is starting or stopping is treated as absent, so that
-    /// a DEL gets saved for later. That is necessary because podman never repeats a failed DEL.
+    /// Sends the call to the daemon. A daemon that is starting or stopping is treated as absent, so
+    /// that a DEL gets saved for later. That is necessary because podman never repeats a failed
+    /// DEL.
     fn request(&self) -> io::Result<DaemonResponse> {
         let response = daemon::request(&self.body)?;
         let is_postponed =
@@ -140,8 +141,8 @@ impl RuntimeCall {
         if self.is_detach() {
             return match pending::save(&self.body) {
                 Ok(()) => {
-                    // A daemon that started just now may have missed the saved file. Send the request once
-                    // more, because any call makes the daemon look for saved requests.
+                    // A daemon that started just now may have missed the saved file. Send the
+                    // request once more, because any call makes the daemon look for saved requests.
                     if error.kind() != io::ErrorKind::WouldBlock {
                         let _ = self.request();
                     }

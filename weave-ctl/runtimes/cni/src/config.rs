@@ -35,8 +35,8 @@ pub struct Config {
     pub dns: Option<Map<String, Value>>,
     pub(crate) runtime_config: Option<RuntimeConfig>,
     pub(crate) args: Option<Args>,
-    /// For CHECK and DEL, the result of the earlier ADD. For ADD, the result of the previous plugins in
-    /// the chain.
+    /// For CHECK and DEL, the result of the earlier ADD. For ADD, the result of the previous
+    /// plugins in the chain.
     pub prev_result: Option<Value>,
     /// Attachments that exist, for GC; `None` if the runtime has sent no list.
     #[serde(
@@ -82,8 +82,8 @@ impl Config {
         }
     }
 
-    /// Adopts the subnet of a named network. If the network is internal, also removes all routes, so
-    /// that containers get no default route.
+    /// Adopts the subnet of a named network. If the network is internal, also removes all routes,
+    /// so that containers get no default route.
     pub(crate) fn adapt_to(&mut self, network: &Network) {
         let ipam = self.ipam.get_or_insert_default();
         ipam.subnet = Some(network.subnet.to_string());
@@ -190,8 +190,8 @@ impl Config {
             .and_then(|runtime| runtime.bandwidth)
             .unwrap_or_default();
 
-        // Kubernetes has no setting for bursts, and its runtimes pass a huge placeholder instead. Ignore
-        // it, or hundreds of megabytes could exceed the limit.
+        // Kubernetes has no setting for bursts, and its runtimes pass a huge placeholder instead.
+        // Ignore it, or hundreds of megabytes could exceed the limit.
         [
             (given.ingress_rate, given.ingress_burst),
             (given.egress_rate, given.egress_burst),

@@ -40,9 +40,9 @@ fn is_portmap_missing_below(root: &str) -> bool {
         .collect();
     let has = |name: &str| plugins.iter().any(|plugin| plugin == name);
 
-    // The configuration may exist without being used: Weave Net always installs it, and podman 5 only
-    // needs the program. In those cases, assume that it is unused if only weave's own plugins are
-    // installed, since a CNI runtime would need others too, such as `loopback`.
+    // The configuration may exist without being used: Weave Net always installs it, and podman 5
+    // only needs the program. In those cases, assume that it is unused if only weave's own plugins
+    // are installed, since a CNI runtime would need others too, such as `loopback`.
     let is_for_netavark = NETAVARK_DIRS
         .iter()
         .any(|directory| Path::new(&format!("{root}{directory}/weave")).exists());

@@ -93,7 +93,8 @@ impl Cni {
     /// If the call is invalid or fails.
     pub async fn run(&self, call: &[u8], process: Option<u32>) -> Result<String, PluginFailure> {
         self.clone().detach_pending().await;
-        // The runtime may itself run in a container, so resolve its paths relative to the plugin's root.
+        // The runtime may itself run in a container, so resolve its paths relative to the plugin's
+        // root.
         let root = process.map_or_else(
             || "/".into(),
             |pid| PathBuf::from(format!("/proc/{pid}/root")),
@@ -101,9 +102,9 @@ impl Cni {
         self.execute(call, &root).await
     }
 
-    /// Executes the detach requests that were saved while the daemon was not running (control.md 5.2).
-    /// New calls wait until this has finished, because they may attach the same container again. A
-    /// request stays saved if a later attempt may succeed.
+    /// Executes the detach requests that were saved while the daemon was not running (control.md
+    /// 5.2). New calls wait until this has finished, because they may attach the same container
+    /// again. A request stays saved if a later attempt may succeed.
     pub async fn detach_pending(self) {
         let directory = self.saved.lock().await;
         let files: Vec<_> = std::fs::read_dir(&*directory)
@@ -169,8 +170,8 @@ impl Cni {
             Err((error, _))
                 if error.code == CniErrorCode::Decode && call.variable("CNI_COMMAND") == "DEL" =>
             {
-                // Without a readable configuration the network is unknown, so there is nothing that can be
-                // released. Report success anyway.
+                // Without a readable configuration the network is unknown, so there is nothing that
+                // can be released. Report success anyway.
                 tracing::warn!(%error, "ignored a CNI request to detach a container");
                 return Ok(String::new());
             }
@@ -222,9 +223,10 @@ impl Cni {
             return Ok(());
         }
 
-        // There is no record under this key, so the interface may date from Weave Net 2, which used the bare
-        // container ID as the owner. Detach an adopted interface that matches the request. Otherwise release
-        // that owner's addresses, unless it still has an interface with another name.
+        // There is no record under this key, so the interface may date from Weave Net 2, which used
+        // the bare container ID as the owner. Detach an adopted interface that matches the request.
+        // Otherwise release that owner's addresses, unless it still has an interface with another
+        // name.
         let namespace = match Netns::open_below(root, &request.netns) {
             Ok(ns) => SavedNamespace::of(&ns, &request.netns).await.ok(),
             Err(_) => None,
@@ -337,8 +339,8 @@ impl Cni {
     ) -> Result<(), CniError> {
         let slot = self.endpoints.lock(&id.to_string()).await;
 
-        // `cnitool gc` sends no list at all. In that case, only release interfaces that have vanished, as
-        // that is the only sign that their containers have stopped.
+        // `cnitool gc` sends no list at all. In that case, only release interfaces that have
+        // vanished, as that is the only sign that their containers have stopped.
         let has_list = request.config.valid_attachments().is_some();
         if has_list || (!request.only_address && slot.port().await?.is_none()) {
             tracing::info!(

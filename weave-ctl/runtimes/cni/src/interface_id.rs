@@ -38,8 +38,8 @@ impl InterfaceId {
         })
     }
 
-    /// Returns the name of the interface's host end. As in Weave Net, it contains the beginning of the
-    /// container's ID (wire.md 9.2).
+    /// Returns the name of the interface's host end. As in Weave Net, it contains the beginning of
+    /// the container's ID (wire.md 9.2).
     #[must_use]
     pub(crate) fn port(&self) -> String {
         let valid: String = self

@@ -151,8 +151,8 @@ fn request(call: &PluginCall<'_>, command: CniCommand) -> Result<CniRequest, Cni
     let input: NetavarkInput = serde_json::from_slice(call.input).map_err(|e| decode_error(&e))?;
     let is_internal = input.network.internal == Some(true);
 
-    // Weave can't publish ports. Netavark passes them to all of a container's networks, so tolerate them
-    // on an internal network, where they don't apply.
+    // Weave can't publish ports. Netavark passes them to all of a container's networks, so tolerate
+    // them on an internal network, where they don't apply.
     if command == CniCommand::Add
         && !is_internal
         && input.port_mappings.is_some_and(|ports| !ports.is_empty())

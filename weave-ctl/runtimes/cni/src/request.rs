@@ -111,8 +111,8 @@ impl CniRequest {
         version: CniVersion,
     ) -> Result<Self, CniError> {
         let only_address = call.variable("WEAVE_PROGRAM").ends_with("weave-ipam");
-        // Don't check the options for `weave-ipam`: they belong to the plugin that calls it, so weave doesn't
-        // have to support them.
+        // Don't check the options for `weave-ipam`: they belong to the plugin that calls it, so
+        // weave doesn't have to support them.
         if !only_address {
             check_options(&config)?;
         }

@@ -1,5 +1,6 @@
-//! The result of a successful CNI ADD. `AddResult` formats it for each version of the specification.
-//! `ExpectedInterface` parses such a result when the runtime passes it back for CHECK.
+//! The result of a successful CNI ADD. `AddResult` formats it for each version of the
+//! specification. `ExpectedInterface` parses such a result when the runtime passes it back for
+//! CHECK.
 
 use std::net::IpAddr;
 
@@ -86,8 +87,8 @@ impl AddResult {
     }
 
     fn add_lists(&self, object: &mut Value, version: CniVersion) {
-        // Only report interfaces after version 0.3.0. Weave Net reported none, and some runtimes expect none
-        // in a result of that version.
+        // Only report interfaces after version 0.3.0. Weave Net reported none, and some runtimes
+        // expect none in a result of that version.
         let interface = if version > CniVersion::V0_3_0 {
             self.interface.as_ref()
         } else {

@@ -176,8 +176,8 @@ pub async fn copy_into(
 ) -> Result<(), DockerError> {
     const BLOCK: usize = 512;
 
-    // Build a tar header: name, mode, owner, group, size, time, checksum and type. The checksum is computed
-    // with its own field filled with spaces.
+    // Build a tar header: name, mode, owner, group, size, time, checksum and type. The checksum is
+    // computed with its own field filled with spaces.
     let mode = 0o600;
     let zero = 0;
     let size = content.len();
@@ -281,8 +281,8 @@ pub(crate) async fn check_status(
 pub(crate) async fn parse<T: DeserializeOwned>(
     response: Response<Incoming>,
 ) -> Result<T, TransportError> {
-    // An image can make the descriptions of its containers huge. To bound memory use, read only one large
-    // response at a time.
+    // An image can make the descriptions of its containers huge. To bound memory use, read only one
+    // large response at a time.
     static LARGE_RESPONSE: Mutex<()> = Mutex::const_new(());
 
     let mut body = response.into_body();

@@ -1,5 +1,5 @@
-//! Translates a `DockerContainer` into the descriptions that the rest of weave needs: the `Record` of
-//! its interface (cli.md 4.8), the labels and limits of its port, and its names and links for
+//! Translates a `DockerContainer` into the descriptions that the rest of weave needs: the `Record`
+//! of its interface (cli.md 4.8), the labels and limits of its port, and its names and links for
 //! WeaveDNS.
 
 use weave_container_net::ContainerError;
@@ -33,8 +33,8 @@ pub fn is_part_of_host(source: &str) -> bool {
         || trees.iter().any(|tree| path.starts_with(tree))
 }
 
-/// Returns the marker link that `weave compose setup` adds to a container. It tells weave that links
-/// to this name refer to a service of the same project. Docker just sees one more alias.
+/// Returns the marker link that `weave compose setup` adds to a container. It tells weave that
+/// links to this name refer to a service of the same project. Docker just sees one more alias.
 #[must_use]
 pub fn service_link(service: &str) -> String {
     format!("{service}:{service}._service")
@@ -103,14 +103,15 @@ impl DockerContainer {
         Ok(container)
     }
 
-    /// Describes the container for WeaveDNS. `is_ours` returns whether an endpoint is on a network that
-    /// uses one of weave's drivers.
+    /// Describes the container for WeaveDNS. `is_ours` returns whether an endpoint is on a network
+    /// that uses one of weave's drivers.
     pub(crate) fn as_client(
         &self,
         is_ours: impl Fn(&NetworkEndpoint) -> bool,
     ) -> containers::Container {
         let mut described = Record::default();
-        // Ignore an error: a container with invalid labels isn't attached, and simply has no project.
+        // Ignore an error: a container with invalid labels isn't attached, and simply has no
+        // project.
         let _ = self.label(&mut described.container);
 
         let resolver = self

@@ -74,9 +74,9 @@ struct EventActor {
     attributes: BTreeMap<String, String>,
 }
 
-/// Follows the engine at `host` (`unix://…` or `tcp://…`) forever, and calls `handle` for each event.
-/// While `handle` is busy, events queue in the socket. The pause between connection attempts grows
-/// from `first_pause`, and notifying `retry_now` cuts it short.
+/// Follows the engine at `host` (`unix://…` or `tcp://…`) forever, and calls `handle` for each
+/// event. While `handle` is busy, events queue in the socket. The pause between connection attempts
+/// grows from `first_pause`, and notifying `retry_now` cuts it short.
 pub async fn watch<F: Future<Output = ()>>(
     host: &EngineUrl,
     retry_now: &Notify,
@@ -208,8 +208,8 @@ fn read_events(line: &mut Vec<u8>, data: &[u8]) -> Result<Vec<EngineEvent>, serd
 }
 
 fn parse_event(mut line: Vec<u8>) -> Result<RawEvent, serde_json::Error> {
-    // If the event was truncated, drop its attributes and close the JSON objects. The type, action and ID
-    // come before the attributes, so they survive.
+    // If the event was truncated, drop its attributes and close the JSON objects. The type, action
+    // and ID come before the attributes, so they survive.
     if line.len() == MAX_EVENT
         && let Some(attributes) = memmem::find(&line, br#","Attributes":"#)
     {

@@ -1,8 +1,9 @@
 //! Distinguishes the labels and variables that a container inherits from its image from those that
-//! the operator has set. The image's author may be untrusted, so inherited values must not grant the
-//! container anything.
+//! the operator has set. The image's author may be untrusted, so inherited values must not grant
+//! the container anything.
 //!
-//! Docker merges the two, so only a value that differs from the image's is certainly the operator's.
+//! Docker merges the two, so only a value that differs from the image's is certainly the
+//! operator's.
 
 use std::collections::BTreeSet;
 
@@ -17,9 +18,9 @@ use crate::proxy::rules::VARIABLE;
 /// Label with which the operator declares that the image's labels are trusted, if set to `true`.
 const TRUST: &str = "weave.trust-image";
 const COMPOSE_PREFIX: &str = "com.docker.compose.";
-/// Labels that show that Compose started the container, unless they come from the image. An image can
-/// forge some of them but not all, as it can't contain its own ID. That ID is the value of `image`,
-/// and part of `config-hash` in Compose 1.
+/// Labels that show that Compose started the container, unless they come from the image. An image
+/// can forge some of them but not all, as it can't contain its own ID. That ID is the value of
+/// `image`, and part of `config-hash` in Compose 1.
 const STARTED_BY_COMPOSE: [&str; 4] = ["image", "config-hash", "container-number", "oneoff"];
 /// Labels that Compose gives to each container, and to the images that it builds.
 const SET_BY_COMPOSE: [&str; 3] = ["project", "service", "version"];
@@ -58,8 +59,8 @@ pub(crate) fn without_other_variables(mut image: ImageConfig) -> ImageConfig {
 }
 
 impl DockerContainer {
-    /// Returns whether the container has any labels or `WEAVE_CIDR`, which might come from its image. Only
-    /// then does the image need to be inspected.
+    /// Returns whether the container has any labels or `WEAVE_CIDR`, which might come from its
+    /// image. Only then does the image need to be inspected.
     pub(crate) fn may_inherit(&self) -> bool {
         !self.labels.is_empty() || self.address_variable().is_some()
     }
@@ -107,8 +108,8 @@ impl DockerContainer {
             .collect()
     }
 
-    /// Returns the source addresses that the label `weave.allow-source` permits. The label is ignored if
-    /// it comes from the image, even if the operator trusts the image's other labels.
+    /// Returns the source addresses that the label `weave.allow-source` permits. The label is
+    /// ignored if it comes from the image, even if the operator trusts the image's other labels.
     ///
     /// # Errors
     /// If the label is invalid.
@@ -127,8 +128,9 @@ impl DockerContainer {
         self.labels.contains_key(RATE)
     }
 
-    /// Returns the bandwidth limits from the labels `weave.rate` and `weave.burst`, or `None` if there is
-    /// no rate. Labels that come from the image can only tighten the limits, never loosen them.
+    /// Returns the bandwidth limits from the labels `weave.rate` and `weave.burst`, or `None` if
+    /// there is no rate. Labels that come from the image can only tighten the limits, never loosen
+    /// them.
     ///
     /// # Errors
     /// If a label is invalid.
@@ -249,7 +251,8 @@ mod tests {
                 limits(Some("1gb")),
             ),
             ("weave.rate=none", "weave.rate=8mbit", limits(None)),
-            // The image can't remove a limit: `None` leaves an attached container's limit unchanged.
+            // The image can't remove a limit: `None` leaves an attached container's limit
+            // unchanged.
             ("weave.rate=none", "", None),
         ] {
             assert_eq!(

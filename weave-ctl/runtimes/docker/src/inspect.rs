@@ -1,5 +1,6 @@
 //! `DockerContainer` is weave's view of a container, parsed from the Docker engine's response to
-//! `GET /containers/ID/json`. The private types below mirror the parts of that JSON that weave uses.
+//! `GET /containers/ID/json`. The private types below mirror the parts of that JSON that weave
+//! uses.
 //!
 //! Every field but the ID may be missing or null, so that older and newer engines, and compatible
 //! ones such as Podman, can all be read.
@@ -106,8 +107,8 @@ pub(crate) struct NetworkEndpoint {
     /// Value of `gw-priority` (since API 1.48).
     pub(crate) gw_priority: Option<i64>,
     pub(crate) mac_address: Option<String>,
-    /// MAC address that the user has chosen. It appears only in the engine's files, since Docker 25, and
-    /// not in the API.
+    /// MAC address that the user has chosen. It appears only in the engine's files, since Docker
+    /// 25, and not in the API.
     pub(crate) desired_mac_address: Option<String>,
     /// Name of the network.
     #[serde(skip)]
@@ -129,8 +130,9 @@ fn address_if_valid<'de, T: FromStr, D: Deserializer<'de>>(
 }
 
 impl NetworkEndpoint {
-    /// Returns whether this is an endpoint of the network with this ID and name. Before a container's
-    /// first start, Docker only records what the user typed, which may be the name or a prefix of the ID.
+    /// Returns whether this is an endpoint of the network with this ID and name. Before a
+    /// container's first start, Docker only records what the user typed, which may be the name or a
+    /// prefix of the ID.
     pub(crate) fn is_on(&self, id: &DockerNetworkId, name: &str) -> bool {
         self.network_id.as_ref() == Some(id)
             || self.network == name
@@ -210,7 +212,8 @@ impl DockerContainer {
     }
 }
 
-/// The engine's JSON description of a container. Old engines list `volumes`, and newer ones `mounts`.
+/// The engine's JSON description of a container. Old engines list `volumes`, and newer ones
+/// `mounts`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct InspectResponse {
@@ -379,8 +382,8 @@ fn absolute_path(text: String) -> Option<PathBuf> {
 }
 
 impl InspectResponse {
-    /// Returns whether the directory of the wait program is mounted. A writable volume doesn't count,
-    /// because an image can declare one itself.
+    /// Returns whether the directory of the wait program is mounted. A writable volume doesn't
+    /// count, because an image can declare one itself.
     fn has_wait_mount(&self) -> bool {
         let is_mounted = self.mounts.iter().flatten().any(|mount| {
             mount.destination == WAIT_MOUNT && !(mount.r#type == "volume" && mount.is_writable)
@@ -392,8 +395,8 @@ impl InspectResponse {
                 .is_some_and(|volumes| volumes.contains_key(WAIT_MOUNT))
     }
 
-    /// Takes the container's port bindings. If it isn't running yet, these are the requested bindings,
-    /// because its policy rules must be ready before Docker binds the ports.
+    /// Takes the container's port bindings. If it isn't running yet, these are the requested
+    /// bindings, because its policy rules must be ready before Docker binds the ports.
     fn take_ports(&mut self) -> PortMap {
         if self.state.running && !self.state.restarting {
             return self.network_settings.ports.take().unwrap_or_default();

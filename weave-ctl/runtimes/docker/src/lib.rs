@@ -1,7 +1,7 @@
 //! Docker integration (control.md 1.12, 4). Containers join the weave network through the network
-//! `plugin`, through the API `proxy`, or with `weave attach`. The crate follows the engine's events,
-//! inspects each container as a `DockerContainer`, and translates that into the record of its
-//! interface. `service` starts these parts in the daemon.
+//! `plugin`, through the API `proxy`, or with `weave attach`. The crate follows the engine's
+//! events, inspects each container as a `DockerContainer`, and translates that into the record of
+//! its interface. `service` starts these parts in the daemon.
 #![forbid(unsafe_code)]
 
 mod availability;

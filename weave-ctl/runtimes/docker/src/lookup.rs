@@ -144,7 +144,8 @@ pub(crate) async fn disable_restarts(
     let path = format!("/containers/{id}/update");
     let update = serde_json::json!({"RestartPolicy": {"Name": "no"}});
 
-    // Retry, because Docker refuses the update until it has noticed that the container's process has exited.
+    // Retry, because Docker refuses the update until it has noticed that the container's process
+    // has exited.
     for _ in 1..ATTEMPTS {
         match client::send(host, Method::POST, &path, Some(&update)).await {
             Err(DockerError::Refused(_)) => tokio::time::sleep(INTERVAL).await,
@@ -218,7 +219,8 @@ async fn resolve_at(host: &EngineUrl, name_or_id: &str) -> Result<DockerContaine
 /// Inspects a container at the engine `host`. Returns `None` if there is no such container.
 ///
 /// # Errors
-/// [`ContainerError::Inspect`] if the engine refuses; [`ContainerError::NoDocker`] if it is unreachable.
+/// [`ContainerError::Inspect`] if the engine refuses; [`ContainerError::NoDocker`] if it is
+/// unreachable.
 pub async fn find_at(
     host: &EngineUrl,
     name_or_id: &str,
@@ -276,8 +278,8 @@ pub(crate) async fn list_by_state(host: &EngineUrl) -> Result<ContainerList, Doc
     Ok(list)
 }
 
-/// Returns the ID, name and labels of the containers that aren't running. Unlike an inspection, this also
-/// works for containers that the engine has locked because it is starting them.
+/// Returns the ID, name and labels of the containers that aren't running. Unlike an inspection,
+/// this also works for containers that the engine has locked because it is starting them.
 pub(crate) async fn list_stopped(host: &EngineUrl) -> Result<Vec<DockerContainer>, DockerError> {
     list_stopped_on(host, |_| true).await
 }
@@ -297,7 +299,8 @@ pub(crate) async fn list_stopped_on(
 
 /// Describes a container by the few fields that the engine's list has.
 fn describe_summary(summary: ContainerSummary) -> DockerContainer {
-    // The list also contains link names such as `/web/db`. The container's own name has no second slash.
+    // The list also contains link names such as `/web/db`. The container's own name has no second
+    // slash.
     let names = summary.names.unwrap_or_default();
     let name = names
         .iter()

@@ -1,5 +1,5 @@
-//! Reads a Compose project's *placement*: which of its services may run on this host. `weave compose
-//! setup` writes it.
+//! Reads a Compose project's *placement*: which of its services may run on this host. `weave
+//! compose setup` writes it.
 //!
 //! Each project has a directory next to the daemon's data directory, rather than inside it, because
 //! Compose also reads a file there and may run as any user.
@@ -54,8 +54,8 @@ pub fn directory_of(project: &str) -> Option<PathBuf> {
 }
 
 impl SavedPlacement {
-    /// Reads a project's placement, or returns `None` if the project wasn't set up on this host. If the file
-    /// is unreadable, returns a placement that allows no service.
+    /// Reads a project's placement, or returns `None` if the project wasn't set up on this host. If
+    /// the file is unreadable, returns a placement that allows no service.
     #[must_use]
     pub fn read(project: &str) -> Option<Self> {
         let path = directory_of(project)?.join(FILE_NAME);
@@ -74,8 +74,8 @@ impl DockerContainer {
     /// later. Compose starts such a service if it isn't given the host's file, or that file is out
     /// of date.
     pub(crate) fn unplaced_service(&self) -> Option<&String> {
-        // Require this label as proof that Compose started the container. The project and service labels could
-        // be inherited from an image that Compose has built.
+        // Require this label as proof that Compose started the container. The project and service
+        // labels could be inherited from an image that Compose has built.
         self.labels.get(ONE_OFF_LABEL)?;
 
         let placement = SavedPlacement::of(self)?;

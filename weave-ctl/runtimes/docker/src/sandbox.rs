@@ -5,8 +5,8 @@ use weave_containers::SandboxObstacle;
 
 use crate::DockerContainer;
 
-/// OCI runtimes, besides runc and its wrappers, whose containers use the host kernel's network stack.
-/// `oci` is podman's name for its default runtime.
+/// OCI runtimes, besides runc and its wrappers, whose containers use the host kernel's network
+/// stack. `oci` is podman's name for its default runtime.
 const NATIVE_RUNTIMES: [&str; 5] = ["", "crun", "youki", "nvidia", "oci"];
 
 /// Fields of `HostConfig` that say what a container's processes may do.
@@ -82,8 +82,8 @@ impl DockerContainer {
             return None;
         }
 
-        // Check the endpoints as well as the network mode, because `--net` can also select the network
-        // `host` by its ID.
+        // Check the endpoints as well as the network mode, because `--net` can also select the
+        // network `host` by its ID.
         let is_on_host = self
             .endpoints
             .iter()

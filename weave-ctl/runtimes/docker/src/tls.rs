@@ -32,7 +32,8 @@ fn provider() -> CryptoProvider {
 /// Supported TLS versions.
 const VERSIONS: [&SupportedProtocolVersion; 2] = [&version::TLS13, &version::TLS12];
 const PROTOCOL: &[u8] = b"http/1.1";
-/// Name of the file with the CA certificates. This and the next two names follow Docker's convention.
+/// Name of the file with the CA certificates. This and the next two names follow Docker's
+/// convention.
 pub const CA: &str = "ca.pem";
 /// Name of the file with this side's certificate.
 pub const CERT: &str = "cert.pem";
@@ -196,8 +197,8 @@ fn connector(
 
     let cert = directory.join(CERT);
     let key = directory.join(KEY);
-    // As with Docker's own client, the client certificate is optional. The engine decides whether to
-    // accept a connection without one.
+    // As with Docker's own client, the client certificate is optional. The engine decides whether
+    // to accept a connection without one.
     let mut config = if cert.exists() || key.exists() {
         let KeyPair { chain, secret } =
             load_key_pair(&cert, &key).map_err(|e| client_error(&e.0))?;

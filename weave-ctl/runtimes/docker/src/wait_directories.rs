@@ -1,9 +1,9 @@
 //! Host directories with the wait helper, which the Docker API proxy mounts into containers at `/w`
 //! (control.md 4.4). The helper delays a container's command until the container is attached.
 //!
-//! The directories are in the data directory and not below /run, for three reasons. A container mounts
-//! them for its whole life, Docker starts containers before weave when the host boots, and /run may
-//! be mounted `noexec`.
+//! The directories are in the data directory and not below /run, for three reasons. A container
+//! mounts them for its whole life, Docker starts containers before weave when the host boots, and
+//! /run may be mounted `noexec`.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -50,8 +50,8 @@ impl WaitDirectories {
     /// get a multicast route; it applies to existing containers as well.
     ///
     /// # Errors
-    /// Fails if this build doesn't include the wait helper, or a file cannot be written. The error names
-    /// the file.
+    /// Fails if this build doesn't include the wait helper, or a file cannot be written. The error
+    /// names the file.
     pub fn prepare(data_dir: &Path, multicast: bool) -> io::Result<Self> {
         let helper = weave_embedded::WAIT_HELPER
             .bytes()
@@ -85,8 +85,8 @@ impl WaitDirectories {
             replace(&directory.join(PROGRAM), program, 0o555)?;
         }
 
-        // A container in a user namespace accesses the parent directories as "others". Let it traverse
-        // them, without allowing it to list them.
+        // A container in a user namespace accesses the parent directories as "others". Let it
+        // traverse them, without allowing it to list them.
         for directory in [data_dir.to_owned(), data_dir.join(DIRECTORY)] {
             let opened = fs::metadata(&directory)
                 .and_then(|meta| set_mode(&directory, meta.permissions().mode() | 0o011));

@@ -4,8 +4,8 @@
 //! The kernel reveals which namespace is behind a port, and the allocator knows who owns its
 //! addresses.
 //!
-//! Adoption runs when the daemon starts. It also deletes half-created ports, and passes the labels of
-//! all other ports to network policy.
+//! Adoption runs when the daemon starts. It also deletes half-created ports, and passes the labels
+//! of all other ports to network policy.
 
 use std::net::IpAddr;
 
@@ -36,8 +36,8 @@ impl Endpoints {
         let mut ports = state.nl.links().await?;
         ports.retain(|link| link.is_pair() && is_port(&link.name));
 
-        // Delete the ports that the previous daemon was still attaching when it exited. If such a port has
-        // a saved record, it is created again later.
+        // Delete the ports that the previous daemon was still attaching when it exited. If such a
+        // port has a saved record, it is created again later.
         let unfinished: Vec<_> = ports.extract_if(.., |port| port.is_unfinished()).collect();
         for port in unfinished {
             state.deleter.delete(&port).await?;
@@ -90,8 +90,8 @@ impl Endpoints {
 
         let container = &mut record.container;
         if in_force.is_none() && settings.is_kubernetes && record.runtime == Runtime::Cni {
-            // A pod that was attached while policies were ignored was recorded as a container without labels.
-            // Discard that, so that its real labels are looked up.
+            // A pod that was attached while policies were ignored was recorded as a container
+            // without labels. Discard that, so that its real labels are looked up.
             container
                 .labels
                 .take_if(|labels| labels.pod.is_none() && labels.workload.labels.is_empty());
@@ -124,8 +124,8 @@ impl Endpoints {
         let _ = slot.store(Some(record.clone())).await;
 
         if in_force.is_none() {
-            // Don't wait for the result. The first rule set is only compiled once all ports have reported
-            // their labels, so waiting here would block adoption.
+            // Don't wait for the result. The first rule set is only compiled once all ports have
+            // reported their labels, so waiting here would block adoption.
             let state = self.0.clone();
             let port = port.clone();
             tokio::spawn(async move { state.admit(&record, port).await });
@@ -134,8 +134,8 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Applies bandwidth limits to the container at `address`, if Weave Net attached it and it has no
-    /// limits yet.
+    /// Applies bandwidth limits to the container at `address`, if Weave Net attached it and it has
+    /// no limits yet.
     ///
     /// # Errors
     /// If the kernel refuses, or the daemon stops.
@@ -166,8 +166,8 @@ impl Endpoints {
 
     /// Reconciles the records with `ids`, the list of all of Docker's containers, running or not.
     ///
-    /// Forgets the containers that Docker has removed. An attached container that isn't listed belongs
-    /// to another runtime, so it stops waiting for labels from Docker.
+    /// Forgets the containers that Docker has removed. An attached container that isn't listed
+    /// belongs to another runtime, so it stops waiting for labels from Docker.
     pub async fn docker_has(&self, ids: &[OwnerId]) {
         self.0
             .forget_choices(|id: &str| ids.iter().all(|known| known != id))
@@ -183,8 +183,8 @@ impl Endpoints {
 
         for found in absent {
             let slot = self.lock(found.key()).await;
-            // Forget only records without a port. A container that has one may have been created after the
-            // list was fetched.
+            // Forget only records without a port. A container that has one may have been created
+            // after the list was fetched.
             match (slot.record(), slot.port().await) {
                 (Some(record), Ok(None)) if record.runtime.follows_docker() => slot.forget().await,
                 (Some(mut record), Ok(Some(port)))
@@ -209,13 +209,13 @@ impl Endpoints {
 }
 
 impl EndpointsState {
-    /// Upgrades a port that Weave Net created for a pod to the settings of a new port, and returns its
-    /// new state.
+    /// Upgrades a port that Weave Net created for a pod to the settings of a new port, and returns
+    /// its new state.
     ///
-    /// Most importantly, the port gets its [`PortIdentity`]. The BPF programs use that to check the pod's
-    /// source addresses, and to recognise its packets after kube-proxy has translated them. Outside
-    /// Kubernetes, ports stay unchanged, because any of Weave Net's containers might be a router that
-    /// needs other source addresses.
+    /// Most importantly, the port gets its [`PortIdentity`]. The BPF programs use that to check the
+    /// pod's source addresses, and to recognise its packets after kube-proxy has translated them.
+    /// Outside Kubernetes, ports stay unchanged, because any of Weave Net's containers might be a
+    /// router that needs other source addresses.
     async fn update_inherited_port(&self, record: &Record, port: &Link) -> Result<Link, NetError> {
         let is_inherited_pod = self.settings.is_kubernetes && identity(port).is_none();
         let Some(mac) = record.interface.mac.filter(|_| is_inherited_pod) else {
@@ -229,7 +229,8 @@ impl EndpointsState {
             tracing::warn!(%error, port = %port.name, "a pod keeps the slower settings of Weave Net");
         }
 
-        // Write the identity last. It marks the port as upgraded, so an earlier crash leads to a retry.
+        // Write the identity last. It marks the port as upgraded, so an earlier crash leads to a
+        // retry.
         let addresses = self.complete(&record.networks());
         let identity = PortIdentity::new(mac, addresses.iter().map(IpNetwork::ip));
         identity.write(&self.nl, port.index).await?;
@@ -237,8 +238,8 @@ impl EndpointsState {
         self.nl.link(&port.name).await
     }
 
-    /// Builds the record of a port. Returns `None` if neither its container nor the owner of its addresses
-    /// is known.
+    /// Builds the record of a port. Returns `None` if neither its container nor the owner of its
+    /// addresses is known.
     async fn identify(
         &self,
         port: &Link,
@@ -260,8 +261,8 @@ impl EndpointsState {
         if port.name.starts_with(PLUGIN_HOST_END) {
             record.runtime = Runtime::Plugin;
 
-            // Remove the addresses that the container inherited from its predecessor. Only the lost record
-            // reserved them, so the allocator could now give them to another container.
+            // Remove the addresses that the container inherited from its predecessor. Only the lost
+            // record reserved them, so the allocator could now give them to another container.
             if let Some(found) = found {
                 former_addresses::remove_all(&self.nl, &found.ns, port).await?;
             }
@@ -293,13 +294,13 @@ impl EndpointsState {
         Ok(Some(record).filter(|record| !record.owner.is_empty()))
     }
 
-    /// Sets the record's owner to the one that the allocator lists for its addresses, and marks those
-    /// addresses as allocated.
+    /// Sets the record's owner to the one that the allocator lists for its addresses, and marks
+    /// those addresses as allocated.
     fn identify_owner(&self, record: &mut Record, port: &Link, owners: &[(OwnerId, Vec<Cidr>)]) {
         let own: Vec<_> = ipv4(&record.networks()).map(|cidr| cidr.addr).collect();
 
-        // Several owners match if the container has configured a neighbour's address. Prefer the owner
-        // whose ID is in the port's name.
+        // Several owners match if the container has configured a neighbour's address. Prefer the
+        // owner whose ID is in the port's name.
         let candidates = owners
             .iter()
             .filter(|(_, owned)| owned.iter().any(|cidr| own.contains(&cidr.addr)));

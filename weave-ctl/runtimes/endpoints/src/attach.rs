@@ -211,8 +211,8 @@ impl EndpointSlot {
                         .await;
                 }
 
-                // Roll back after a failure. That is expected to fail while the node is stopping, so don't warn
-                // then; the next daemon continues from the saved record.
+                // Roll back after a failure. That is expected to fail while the node is stopping,
+                // so don't warn then; the next daemon continues from the saved record.
                 if attached.is_err()
                     && let Err(error) = attaching.undo().await
                     && !error.is_stopping()
@@ -337,8 +337,8 @@ impl AttachTransaction {
             record.interface.routes = plan(&record.networks());
         }
 
-        // If the interface from the container's previous run still exists, delete it so that it stops
-        // using the addresses.
+        // If the interface from the container's previous run still exists, delete it so that it
+        // stops using the addresses.
         if self.port.is_none()
             && let Some(stale) = self.slot.port().await?
         {
@@ -418,8 +418,8 @@ impl AttachTransaction {
                 let admitted = attach(nl, &request, |port| async {
                     notes.extend(state.admit(record, port).await?);
                     if record.options.rewrite_hosts {
-                        // Rewrite the hosts file before the interface comes up, because a container that is waiting
-                        // for its interface may read the file immediately.
+                        // Rewrite the hosts file before the interface comes up, because a container
+                        // that is waiting for its interface may read the file immediately.
                         let addresses = state.complete(&request.addrs);
                         let files = &record.container.files;
                         match files.rewrite_hosts(&addresses, &record.options.add_hosts) {

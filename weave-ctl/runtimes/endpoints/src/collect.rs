@@ -2,8 +2,8 @@
 //! containers that ended without being detached.
 //!
 //! The kernel deletes a port together with its container's network namespace. So if a record's port
-//! is missing but the namespace still exists, the interface is restored. If the namespace is gone too,
-//! the container has ended.
+//! is missing but the namespace still exists, the interface is restored. If the namespace is gone
+//! too, the container has ended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -29,8 +29,8 @@ struct MissingContainers {
 }
 
 impl MissingContainers {
-    /// Records that a container is missing. Returns whether it has been missing in every check for at
-    /// least `limit`.
+    /// Records that a container is missing. Returns whether it has been missing in every check for
+    /// at least `limit`.
     fn has_lasted(&mut self, name: String, limit: Duration) -> bool {
         let since = self
             .earlier
@@ -74,9 +74,9 @@ impl Endpoints {
         }
     }
 
-    /// Finds new paths for namespaces that can't be opened at their recorded path. This happens if a
-    /// runtime mounts the namespace privately and starts its processes only after the attachment, or if
-    /// the process of a `pid:N` target exits before the container's other processes.
+    /// Finds new paths for namespaces that can't be opened at their recorded path. This happens if
+    /// a runtime mounts the namespace privately and starts its processes only after the attachment,
+    /// or if the process of a `pid:N` target exits before the container's other processes.
     async fn find_hidden(&self) {
         let mut hidden = self
             .0
@@ -110,8 +110,8 @@ impl Endpoints {
 
         let mut has_repaired = false;
         for found in without_port {
-            // Skip the interface if a request is working on it. Then look for the port again, because a
-            // request may have created it since the links were listed.
+            // Skip the interface if a request is working on it. Then look for the port again,
+            // because a request may have created it since the links were listed.
             let Some(slot) = self.try_lock(found.key()) else {
                 continue;
             };
@@ -144,9 +144,9 @@ impl Endpoints {
         Ok(())
     }
 
-    /// Checks the owners that have addresses but no record. These exist if the daemon was killed between
-    /// allocating and saving, or if a client allocated through the HTTP API. An owner is released only if
-    /// its name refers to a network namespace that no longer exists.
+    /// Checks the owners that have addresses but no record. These exist if the daemon was killed
+    /// between allocating and saving, or if a client allocated through the HTTP API. An owner is
+    /// released only if its name refers to a network namespace that no longer exists.
     async fn check_owners(&self, missing: &mut MissingContainers) -> Result<(), Error> {
         let recorded: BTreeSet<_> = crate::locked(&self.0.records).keys().cloned().collect();
 
@@ -211,8 +211,8 @@ impl EndpointSlot {
             return;
         }
 
-        // Keep the record if Docker may start the container again, so that it then gets the same addresses
-        // if they are still free.
+        // Keep the record if Docker may start the container again, so that it then gets the same
+        // addresses if they are still free.
         let mut stopped = record
             .filter(|record| record.runtime.follows_docker() && self.state.settings.follows_docker);
         if let Some(record) = &mut stopped {

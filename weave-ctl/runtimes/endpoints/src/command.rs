@@ -152,13 +152,14 @@ fn interface_requests(
 
     let mut requests = Vec::new();
     if !wanted.is_empty() || !is_of_runtime {
-        // Fall back to the default subnet, unless the command only changes settings. That must not add
-        // the default subnet to a container that is attached to other subnets.
+        // Fall back to the default subnet, unless the command only changes settings. That must not
+        // add the default subnet to a container that is attached to other subnets.
         if wanted.is_empty() && !is_change {
             wanted.push(WantedAddress::Any(None));
         }
 
-        // Reuse the existing record if the container was attached under another name, such as `pid:N`.
+        // Reuse the existing record if the container was attached under another name, such as
+        // `pid:N`.
         let own = match present
             .extract_if(.., |other| !other.runtime.owns_interface())
             .next()
@@ -203,8 +204,8 @@ impl Endpoints {
             .records(|record| record.container.is_called(name))
             .await;
 
-        // If several containers match, prefer a match by name to a match by alias, and then a running
-        // container to one that has ended.
+        // If several containers match, prefer a match by name to a match by alias, and then a
+        // running container to one that has ended.
         narrow(&mut found, |record| record.container.name == *name);
         narrow(&mut found, |record| record.container.may_run());
 
@@ -222,8 +223,8 @@ impl Endpoints {
     }
 
     async fn find_running(&self, running: &Record) -> Result<Vec<Record>, Error> {
-        // Records from Docker's plugin may not know their namespace yet. Match those by asking the kernel
-        // which ports lead into the container.
+        // Records from Docker's plugin may not know their namespace yet. Match those by asking the
+        // kernel which ports lead into the container.
         let ports = match running.container.namespace.clone() {
             Some(mut namespace) if !self.records(lacks_namespace).await.is_empty() => {
                 ps::host_ends(&self.0.nl, &namespace.locate().await?).await?
@@ -265,8 +266,8 @@ impl Endpoints {
             return Err(Error::LabelledByRuntime(name));
         }
 
-        // An additional interface gets the labels and limits of the existing one, so that the container
-        // can't use it to bypass them.
+        // An additional interface gets the labels and limits of the existing one, so that the
+        // container can't use it to bypass them.
         if let Some(other) = present.iter().find(|other| other.runtime.owns_interface()) {
             record.container.labels = other.container.labels.clone().or(record.container.labels);
             record.container.limits = record.container.limits.or(Some(other.limits()));
@@ -378,8 +379,8 @@ impl Endpoints {
 
         let records = self.find(&request.target).await?;
 
-        // The container may get a different address in its next run. So if the user names one of its own
-        // addresses, tie the name to that address's subnet.
+        // The container may get a different address in its next run. So if the user names one of
+        // its own addresses, tie the name to that address's subnet.
         let own: Vec<_> = records.iter().flat_map(Record::networks).collect();
         let mut places: Vec<Option<IpNetwork>> = addresses
             .iter()
@@ -406,8 +407,8 @@ impl Endpoints {
                     return Err(Error::TooManyNames(record.container.name));
                 }
                 Some(name) if !is_removal => {
-                    // A record from Docker's plugin has no owner until the container has started. In that case only
-                    // save the name, so that it is registered later.
+                    // A record from Docker's plugin has no owner until the container has started.
+                    // In that case only save the name, so that it is registered later.
                     let node = &self.control().node;
                     let scope = record.scope();
                     let ips = places.iter().flat_map(|place| record.addresses_at(*place));
@@ -498,8 +499,8 @@ impl Endpoints {
         let slot = self.lock(&owner).await;
         let owned = control.lookup(&owner).await?;
         if !owned.is_empty() {
-            // Fail early if the release can't be saved. Otherwise the container would be disconnected, but
-            // keep its addresses.
+            // Fail early if the release can't be saved. Otherwise the container would be
+            // disconnected, but keep its addresses.
             control.check_disk().map_err(Error::CannotSave)?;
         }
 
@@ -551,8 +552,8 @@ impl Endpoints {
         own: Option<&Record>,
         owned: &[Cidr],
     ) -> Result<Vec<IpNetwork>, Error> {
-        // Addresses that the interface has are not validated, because Weave Net may have accepted ones
-        // that are now invalid.
+        // Addresses that the interface has are not validated, because Weave Net may have accepted
+        // ones that are now invalid.
         if let WantedAddress::Exact(address) = &wanted
             && own.is_none_or(|own| own.networks().iter().all(|cidr| cidr.ip() != address.ip()))
         {

@@ -52,8 +52,8 @@ pub struct AllocatedAddress {
     pub saved: Pending,
 }
 
-/// Handles to the other parts of the daemon. Requests wait until the daemon has started, and dropping
-/// a request's future cancels it.
+/// Handles to the other parts of the daemon. Requests wait until the daemon has started, and
+/// dropping a request's future cancels it.
 pub struct ControlPlane {
     pub node: NodeHandle,
     pub host: HostHandle,
@@ -115,8 +115,8 @@ impl ControlPlane {
         self.node.addresses_of(owner).await
     }
 
-    /// Returns the subnet of the active network with this name. A network that has lost its subnet to
-    /// another one gets a new subnet. A network outside the allocation range is activated first.
+    /// Returns the subnet of the active network with this name. A network that has lost its subnet
+    /// to another one gets a new subnet. A network outside the allocation range is activated first.
     pub(crate) async fn subnet_of(&self, name: &NetworkName) -> Result<Cidr, Error> {
         let node = &self.node;
         let networks = node.networks();
@@ -197,8 +197,8 @@ impl ControlPlane {
         self.node.zone().write().containers.set(key, client);
     }
 
-    /// Makes WeaveDNS forget past lookups from the addresses that a record has just gained, because another
-    /// container made those lookups.
+    /// Makes WeaveDNS forget past lookups from the addresses that a record has just gained, because
+    /// another container made those lookups.
     pub(crate) fn forget_lookups(&self, before: Option<&Record>, after: Option<&Record>) {
         let Some(dns) = &self.dns else { return };
 
@@ -233,8 +233,8 @@ impl ControlPlane {
         self.node.remove_names(filter).await
     }
 
-    /// Waits until source validation and network policy are enforced on a port, and other hosts know about
-    /// its container. Returns warnings.
+    /// Waits until source validation and network policy are enforced on a port, and other hosts
+    /// know about its container. Returns warnings.
     pub(crate) async fn admit(
         &self,
         port: Link,
@@ -245,8 +245,9 @@ impl ControlPlane {
         self.node.admit_port(ifindex, labels).await
     }
 
-    /// Forwards a container event from Docker to the node, which releases addresses and names in response.
-    /// Lets the reconciler settle first, so that the node knows which interfaces are gone.
+    /// Forwards a container event from Docker to the node, which releases addresses and names in
+    /// response. Lets the reconciler settle first, so that the node knows which interfaces are
+    /// gone.
     ///
     /// # Errors
     /// If the daemon is stopping.
@@ -271,7 +272,8 @@ impl ControlPlane {
         failure.map_or(Ok(()), |why| Err(RequestError::NotSaved(why)))
     }
 
-    /// Returns the address of WeaveDNS. 0.0.0.0 means that it answers on all addresses of the bridge.
+    /// Returns the address of WeaveDNS. 0.0.0.0 means that it answers on all addresses of the
+    /// bridge.
     #[must_use]
     pub fn dns_address(&self) -> Option<SocketAddrV4> {
         Some(self.dns.as_ref()?.address())
@@ -279,8 +281,8 @@ impl ControlPlane {
 }
 
 impl EndpointsState {
-    /// Claims an IPv4 address. IPv6 addresses aren't allocated, so for those it only checks that the
-    /// address isn't one that weave derives from an IPv4 address.
+    /// Claims an IPv4 address. IPv6 addresses aren't allocated, so for those it only checks that
+    /// the address isn't one that weave derives from an IPv4 address.
     pub(crate) async fn claim(
         &self,
         owner: &OwnerId,
@@ -307,8 +309,8 @@ impl EndpointsState {
 }
 
 impl Endpoints {
-    /// Waits at most `limit` for an address request. If the request depends on an unreachable host, it
-    /// fails sooner, because container runtimes give the user no feedback while they wait.
+    /// Waits at most `limit` for an address request. If the request depends on an unreachable host,
+    /// it fails sooner, because container runtimes give the user no feedback while they wait.
     ///
     /// # Errors
     /// The error of the request, or [`Error::NoAddress`].

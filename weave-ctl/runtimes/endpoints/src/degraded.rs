@@ -1,4 +1,5 @@
-//! Lists the containers that are [missing a feature](weave_process::problems), for the status report.
+//! Lists the containers that are [missing a feature](weave_process::problems), for the status
+//! report.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,8 +32,8 @@ pub(crate) fn outcome(failures: &[String]) -> Result<(), String> {
 }
 
 impl Endpoints {
-    /// Returns one notice for each group of containers that are missing the same feature for the same
-    /// reason.
+    /// Returns one notice for each group of containers that are missing the same feature for the
+    /// same reason.
     pub async fn degraded(&self, problems: &[Problem]) -> Vec<Notice> {
         if !problems
             .iter()

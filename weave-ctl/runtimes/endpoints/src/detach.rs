@@ -25,8 +25,8 @@ impl EndpointSlot {
     /// nothing to do, and runs to its end if the future is dropped. Returns warnings.
     ///
     /// # Errors
-    /// If the kernel refuses the change, in which case nothing is released. Also if the release cannot be
-    /// saved, in which case the call can be repeated.
+    /// If the kernel refuses the change, in which case nothing is released. Also if the release
+    /// cannot be saved, in which case the call can be repeated.
     pub async fn detach(self, gone: Option<Vec<IpNetwork>>) -> Result<Vec<String>, Error> {
         let span = tracing::info_span!("detach", interface = %self.key);
         let detached = tokio::spawn(async move { self.detach_now(gone).instrument(span).await });
@@ -59,12 +59,12 @@ impl EndpointSlot {
             None
         };
 
-        // Ignore a failure to save the record, since that is retried later. A failed release must be
-        // reported, because the address stays allocated.
+        // Ignore a failure to save the record, since that is retried later. A failed release must
+        // be reported, because the address stays allocated.
         let (_, released) = tokio::join!(self.store(after), self.release(Some(&before), gone));
 
-        // If the container is still running, release its secondary ports too. CNI runtimes only detach
-        // containers that have ended. After a failure, the periodic check tries again.
+        // If the container is still running, release its secondary ports too. CNI runtimes only
+        // detach containers that have ended. After a failure, the periodic check tries again.
         if before.runtime != Runtime::Cni
             && before.container.may_run()
             && let Ok(links) = self.state.nl.links().await
@@ -75,8 +75,8 @@ impl EndpointSlot {
         released.map(|()| note.into_iter().collect())
     }
 
-    /// Changes the interface from `before` to `after`, which must not have any additional addresses. If
-    /// `after` is `None`, deletes the interface.
+    /// Changes the interface from `before` to `after`, which must not have any additional
+    /// addresses. If `after` is `None`, deletes the interface.
     pub(crate) async fn unplug(
         &self,
         before: &Record,
@@ -114,8 +114,8 @@ impl EndpointSlot {
         }
 
         match state.enforce(after).await {
-            // Only warn if network policy cannot be enforced. Source validation has already been updated, so
-            // the addresses are safe to release.
+            // Only warn if network policy cannot be enforced. Source validation has already been
+            // updated, so the addresses are safe to release.
             Err(Error::Control(RequestError::Internal(why))) => tracing::warn!(
                 error = %why,
                 "network policy is not up to date"
@@ -126,7 +126,8 @@ impl EndpointSlot {
         Ok(())
     }
 
-    /// Releases the addresses in `gone`, or all of the owner's addresses, and removes their DNS names.
+    /// Releases the addresses in `gone`, or all of the owner's addresses, and removes their DNS
+    /// names.
     pub(crate) async fn release(
         &self,
         record: Option<&Record>,
@@ -135,8 +136,8 @@ impl EndpointSlot {
         let control = &self.state.control;
         let owner = record.map_or(self.key.as_str(), |record| &record.owner);
 
-        // For a plugin interface, only remove names: Docker releases its addresses itself. Limit that to
-        // this interface's addresses, because the container may have other interfaces.
+        // For a plugin interface, only remove names: Docker releases its addresses itself. Limit
+        // that to this interface's addresses, because the container may have other interfaces.
         let of_plugin = record.filter(|record| record.runtime == Runtime::Plugin);
         let (addresses, named): (Vec<_>, Vec<_>) = match (of_plugin.map(Record::networks), gone) {
             (Some(own), _) => (

@@ -171,7 +171,8 @@ impl Error {
         self.cause() == Some(&RequestError::Cancelled)
     }
 
-    /// Returns whether the daemon stopped during the request, so the caller can retry with the next daemon.
+    /// Returns whether the daemon stopped during the request, so the caller can retry with the next
+    /// daemon.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
         self.cause() == Some(&RequestError::Stopping)

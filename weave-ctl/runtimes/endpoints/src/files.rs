@@ -43,8 +43,8 @@ pub fn on_host(path: &Path) -> PathBuf {
 }
 
 impl ContainerFiles {
-    /// Rewrites the hosts file with the container's addresses. Entries in `given` override the runtime's
-    /// entries for the same name.
+    /// Rewrites the hosts file with the container's addresses. Entries in `given` override the
+    /// runtime's entries for the same name.
     pub(crate) fn rewrite_hosts(
         &self,
         addresses: &[IpNetwork],
@@ -56,7 +56,8 @@ impl ContainerFiles {
 
         let present = hosts_file::read(&path).unwrap_or_default();
         let parse = |line: &String| match line.strip_suffix(":host-gateway") {
-            // Docker has already resolved `host-gateway`, so copy the address from the current file.
+            // Docker has already resolved `host-gateway`, so copy the address from the current
+            // file.
             Some(name) => format!("{name}:{}", hosts_file::address_of(&present, name)?)
                 .parse()
                 .ok(),
@@ -96,9 +97,9 @@ impl EndpointsState {
         expose::reachable_from(&own, &ipv4(addresses).collect::<Vec<_>>())
     }
 
-    /// Makes WeaveDNS the container's first nameserver. Returns a message for the user if the container
-    /// keeps its nameservers. Silently does nothing if the container has no `resolv.conf`, or if WeaveDNS
-    /// has no address that containers can use.
+    /// Makes WeaveDNS the container's first nameserver. Returns a message for the user if the
+    /// container keeps its nameservers. Silently does nothing if the container has no
+    /// `resolv.conf`, or if WeaveDNS has no address that containers can use.
     pub(crate) async fn add_nameserver(&self, record: &Record, ns: &Netns) -> Option<String> {
         let name = &record.container.name;
         let files = &record.container.files;

@@ -1,5 +1,5 @@
-//! The host's own addresses on the weave network, which are assigned to the bridge (control.md 7.4).
-//! Commands, CNI and Kubernetes all obtain them through this module.
+//! The host's own addresses on the weave network, which are assigned to the bridge (control.md
+//! 7.4). Commands, CNI and Kubernetes all obtain them through this module.
 //!
 //! An address may have several uses: as a service address, as a gateway, or for `weave expose`. It
 //! stays on the bridge until its last use is removed.
@@ -125,8 +125,8 @@ impl Endpoints {
 
         for wanted in &request.wanted {
             taken.push(match wanted {
-                // Don't claim an address that the bridge already has. Weave Net's `/expose` route may have added
-                // one that the allocator would refuse.
+                // Don't claim an address that the bridge already has. Weave Net's `/expose` route
+                // may have added one that the allocator would refuse.
                 WantedAddress::Exact(address)
                     if request.purpose != AddressUse::Expose && exposed.contains(address) =>
                 {
@@ -209,8 +209,8 @@ impl Endpoints {
         }
 
         let gateways = control.host.gateways();
-        // Remove each address with the prefix length that it has on the bridge, even if the request gives
-        // a different one.
+        // Remove each address with the prefix length that it has on the bridge, even if the request
+        // gives a different one.
         let mut exposed = self.addresses_of_bridge().await?;
         exposed.retain(|found| has(&addresses, *found));
         if !exposed.is_empty() {
@@ -228,8 +228,8 @@ impl Endpoints {
                     .await?;
             }
 
-            // Keep a gateway address allocated. Containers continue to send to it, so it must not be given to
-            // another container.
+            // Keep a gateway address allocated. Containers continue to send to it, so it must not
+            // be given to another container.
             if !has(&gateways, address) {
                 self.release_host_address(address).await?;
             }
@@ -242,7 +242,8 @@ impl Endpoints {
         let node = &self.control().node;
         let subnets = match wanted {
             WantedAddress::Exact(address) => {
-                // Validate only loosely, so that otherwise unusable addresses left by Weave Net can be removed.
+                // Validate only loosely, so that otherwise unusable addresses left by Weave Net can
+                // be removed.
                 usable::server(address.ip())?;
                 return Ok(vec![*address]);
             }

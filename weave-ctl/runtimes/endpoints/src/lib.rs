@@ -116,8 +116,8 @@ struct EndpointsState {
     port_vanished: Notify,
 }
 
-/// Lock on the interface with one key, which is required to change it. It serializes requests, because
-/// a runtime that times out may send its next request while the first is still running.
+/// Lock on the interface with one key, which is required to change it. It serializes requests,
+/// because a runtime that times out may send its next request while the first is still running.
 pub struct EndpointSlot {
     state: Arc<EndpointsState>,
     key: String,
@@ -225,8 +225,9 @@ impl Endpoints {
     pub fn port_vanished(&self, name: &str) {
         for record in self.0.select(|record| record.port == name) {
             self.0.port_vanished.notify_one();
-            // Remember the address for a successor now, because the allocator may release it at any moment.
-            // If the key is locked, a request is deleting the port itself, so there is nothing to do.
+            // Remember the address for a successor now, because the allocator may release it at any
+            // moment. If the key is locked, a request is deleting the port itself, so there is
+            // nothing to do.
             if let Some(slot) = self.try_lock(record.key()) {
                 let state = Arc::clone(&slot.state);
                 tokio::spawn(async move { state.remember(&record).await });
@@ -320,8 +321,8 @@ impl EndpointSlot {
         nl.find_link(&record.port).await
     }
 
-    /// Replaces or removes the record. If writing to disk fails, the change still takes effect in memory,
-    /// and is saved later.
+    /// Replaces or removes the record. If writing to disk fails, the change still takes effect in
+    /// memory, and is saved later.
     async fn store(&self, record: Option<Record>) -> Result<(), RequestError> {
         let before = match record.clone() {
             Some(record) => locked(&self.state.records).insert(self.key.clone(), record),

@@ -21,8 +21,8 @@ pub struct SavedNamespace {
     cookie: u64,
     /// ID of the boot during which the namespace was made.
     boot: String,
-    /// ID of the process that recorded the namespace. A command may see a `path` that the daemon does not,
-    /// so the daemon also tries the path below that process's root.
+    /// ID of the process that recorded the namespace. A command may see a `path` that the daemon
+    /// does not, so the daemon also tries the path below that process's root.
     #[serde(default)]
     seen_by: u32,
 }
@@ -59,8 +59,8 @@ impl SavedNamespace {
         self.at_path().is_some()
     }
 
-    /// Looks for this namespace in `all`, and adopts the path at which it was found. Returns whether it
-    /// was found.
+    /// Looks for this namespace in `all`, and adopts the path at which it was found. Returns
+    /// whether it was found.
     pub(crate) fn find_among(&mut self, all: &[FoundNamespace]) -> bool {
         let found = all
             .iter()

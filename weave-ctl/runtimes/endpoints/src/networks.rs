@@ -1,8 +1,9 @@
 //! Decides on which network a requested address must be. No I/O.
 //!
-//! A container's addresses decide which networks it is on, and a subnet can be reassigned to another
-//! network while the container is stopped. So a record stores the names of its networks, and each new
-//! address is checked against the intended one. Throughout, `None` means the default network.
+//! A container's addresses decide which networks it is on, and a subnet can be reassigned to
+//! another network while the container is stopped. So a record stores the names of its networks,
+//! and each new address is checked against the intended one. Throughout, `None` means the default
+//! network.
 
 use std::net::IpAddr;
 
@@ -56,8 +57,8 @@ impl WantedAddress {
         }
     }
 
-    /// Returns whether the request resolves to a named network, or lies in the pool for named networks,
-    /// where a future network could include the address.
+    /// Returns whether the request resolves to a named network, or lies in the pool for named
+    /// networks, where a future network could include the address.
     pub(crate) fn may_be_named(&self, networks: &Networks) -> bool {
         let is_in_pool = networks
             .pool()

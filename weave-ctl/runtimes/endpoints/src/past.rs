@@ -1,5 +1,5 @@
-//! Remembers detached interfaces: their addresses, for a container that replaces the old one, and the
-//! user's choices, for the next run of the same container (control.md 4.11).
+//! Remembers detached interfaces: their addresses, for a container that replaces the old one, and
+//! the user's choices, for the next run of the same container (control.md 4.11).
 //!
 //! A container with the same name and namespace counts as the successor of one that has ended, and
 //! gets its address if it starts within ten minutes. The entries are saved among the records, so
@@ -60,8 +60,8 @@ impl PastInterface {
         let container = &record.container;
         let labels = container.labels.as_ref()?;
 
-        // Addresses are kept only for named containers. Pods don't need stable addresses because they are
-        // reached through Services, and an unnamed container has no successor.
+        // Addresses are kept only for named containers. Pods don't need stable addresses because
+        // they are reached through Services, and an unnamed container has no successor.
         let is_named = labels.pod.is_none()
             && !(record.runtime == Runtime::Cni && container.id.starts_with(&container.name));
         let is_allocated_for_docker =
@@ -81,8 +81,8 @@ impl PastInterface {
             .chain(oldest)
             .collect();
 
-        // Keep the user's choices only for plugin and CNI interfaces. Other records last as long as their
-        // containers, so they still contain the choices.
+        // Keep the user's choices only for plugin and CNI interfaces. Other records last as long as
+        // their containers, so they still contain the choices.
         let keeps_choices = record.runtime.owns_interface() && is_runtime_id(&container.id);
         let chosen = keeps_choices.then_some(&record.chosen);
 
@@ -98,8 +98,8 @@ impl PastInterface {
         })
     }
 
-    /// Returns how much longer the addresses stay reserved. A large jump of the clock in either direction
-    /// ends the reservation.
+    /// Returns how much longer the addresses stay reserved. A large jump of the clock in either
+    /// direction ends the reservation.
     fn time_left(&self) -> Duration {
         WAIT_FOR_SUCCESSOR.saturating_sub(Duration::from_millis(now().abs_diff(self.ended)))
     }
@@ -122,8 +122,8 @@ impl PastInterface {
 }
 
 impl EndpointsState {
-    /// Saves an entry, or removes it. Doesn't wait for the disk, since losing an entry only costs a stable
-    /// address or a user's choice.
+    /// Saves an entry, or removes it. Doesn't wait for the disk, since losing an entry only costs a
+    /// stable address or a user's choice.
     async fn save_past(&self, key: &str, entry: Option<PastInterface>) {
         let value = entry.and_then(|entry| serde_json::to_value(entry).ok());
         let key = weave_store::attached_key(&format!("{PREFIX}{key}"));
@@ -220,8 +220,8 @@ impl EndpointsState {
         .await;
     }
 
-    /// Removes one name that `dns-add` added, or all of them, from the stopped container with this name or
-    /// ID. Returns whether such a container is known.
+    /// Removes one name that `dns-add` added, or all of them, from the stopped container with this
+    /// name or ID. Returns whether such a container is known.
     pub(crate) async fn remove_past_names(&self, container: &str, name: Option<&str>) -> bool {
         let is_meant = |entry: &PastInterface| entry.name.0 == container || entry.id == container;
         let is_known = locked(&self.past).values().any(is_meant);
@@ -258,8 +258,8 @@ impl EndpointsState {
             .unwrap_or_default()
     }
 
-    /// Updates the entries of an attached container's predecessors: drops their addresses in its subnets,
-    /// and the user's choices if it is the same container.
+    /// Updates the entries of an attached container's predecessors: drops their addresses in its
+    /// subnets, and the user's choices if it is the same container.
     pub(crate) async fn succeed(&self, record: &Record) {
         let Some(labels) = &record.container.labels else {
             return;
@@ -285,7 +285,8 @@ impl EndpointsState {
 }
 
 impl Endpoints {
-    /// Returns the names of the ended containers whose addresses in `subnet` are reserved for a successor.
+    /// Returns the names of the ended containers whose addresses in `subnet` are reserved for a
+    /// successor.
     #[must_use]
     pub fn awaited_names(&self, subnet: Cidr) -> BTreeSet<String> {
         locked(&self.0.past)
@@ -295,9 +296,9 @@ impl Endpoints {
             .collect()
     }
 
-    /// Returns the addresses in `subnet` of the container that `workload` replaces, starting with that
-    /// container's own address, which is released from its old owner. The addresses may have been given
-    /// to another container since.
+    /// Returns the addresses in `subnet` of the container that `workload` replaces, starting with
+    /// that container's own address, which is released from its old owner. The addresses may have
+    /// been given to another container since.
     ///
     /// # Errors
     /// If the kernel or the disk fails.
@@ -331,8 +332,8 @@ impl Endpoints {
         let all = entry.addresses_in(subnet);
         let PastInterface { owner, port, .. } = entry;
 
-        // If the old owner is locked, it is being attached again or is the caller itself. Don't release its
-        // address then.
+        // If the old owner is locked, it is being attached again or is the caller itself. Don't
+        // release its address then.
         let Some(slot) = self.try_lock(&owner) else {
             return Ok(all);
         };

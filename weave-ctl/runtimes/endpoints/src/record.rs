@@ -337,8 +337,8 @@ impl Record {
     /// Returns whether a link is the port of this record, and not a later one with its name.
     #[must_use]
     pub fn has(&self, port: &Link) -> bool {
-        // Check the name's prefix too, so that no record can make weave treat another program's interface
-        // as its own.
+        // Check the name's prefix too, so that no record can make weave treat another program's
+        // interface as its own.
         is_port(&port.name)
             && port.name == self.port
             && identity(port).is_none_or(|found| Some(found.mac) == self.interface.mac)

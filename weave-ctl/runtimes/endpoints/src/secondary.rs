@@ -1,5 +1,5 @@
-//! Adopts and releases a container's [secondary ports](weave_container_net::secondary): the host ends of
-//! interfaces that other programs gave it, such as Docker's `eth0`.
+//! Adopts and releases a container's [secondary ports](weave_container_net::secondary): the host
+//! ends of interfaces that other programs gave it, such as Docker's `eth0`.
 
 use weave_container_net::{container_guard, secondary};
 use weave_host_net::bridge;
@@ -37,8 +37,8 @@ impl Endpoints {
 }
 
 impl EndpointContainer {
-    /// Returns whether this is a runtime's container with the label `weave.egress`. Its labels cannot change,
-    /// so its restriction lasts for its whole life.
+    /// Returns whether this is a runtime's container with the label `weave.egress`. Its labels
+    /// cannot change, so its restriction lasts for its whole life.
     pub(crate) fn is_permanent_sandbox(&self) -> bool {
         let has_label = self
             .labels
@@ -50,8 +50,8 @@ impl EndpointContainer {
 }
 
 impl EndpointsState {
-    /// Removes the policy rules of a container that a command has detached, unless it has another weave
-    /// interface.
+    /// Removes the policy rules of a container that a command has detached, unless it has another
+    /// weave interface.
     pub(crate) async fn lift_restriction(
         &self,
         container: &EndpointContainer,
@@ -84,11 +84,11 @@ impl EndpointsState {
         Ok(())
     }
 
-    /// Removes the guard (weave's nftables table inside the container) after a container is attached again,
-    /// if its policy rules were deleted in the meantime.
+    /// Removes the guard (weave's nftables table inside the container) after a container is
+    /// attached again, if its policy rules were deleted in the meantime.
     pub(crate) async fn remove_stale_guard(&self, record: &Record, ns: &Netns) {
-        // Check for the guard before checking the rules. A new rule is enforced before its guard is written,
-        // so this order never removes the guard of a rule that was just added.
+        // Check for the guard before checking the rules. A new rule is enforced before its guard is
+        // written, so this order never removes the guard of a rule that was just added.
         if !container_guard::exists(ns).await {
             return;
         }
@@ -107,9 +107,9 @@ impl EndpointsState {
         }
     }
 
-    /// Releases the secondary ports of containers that are detached and were never restricted by rules. A
-    /// container that has merely lost its weave interface still has a record, and is skipped. `links` lists
-    /// all devices of the host.
+    /// Releases the secondary ports of containers that are detached and were never restricted by
+    /// rules. A container that has merely lost its weave interface still has a record, and is
+    /// skipped. `links` lists all devices of the host.
     pub(crate) async fn release_secondary_ports(&self, links: &[Link]) -> Result<(), Error> {
         for port in secondary::orphans(links) {
             if !port.has_mark(DeviceMark::Restricted) && !self.has_record_for(port).await? {
@@ -125,8 +125,9 @@ impl EndpointsState {
 
     async fn has_record_for(&self, port: &Link) -> Result<bool, NetError> {
         for record in self.select(|record| !record.port.is_empty()) {
-            // A record without a namespace may belong to a starting container: Docker moves interfaces in one at
-            // a time, and reports the container only afterwards. Count it if its interface hasn't moved yet.
+            // A record without a namespace may belong to a starting container: Docker moves
+            // interfaces in one at a time, and reports the container only afterwards. Count it if
+            // its interface hasn't moved yet.
             let is_possible = match &record.container.namespace {
                 None => self
                     .nl

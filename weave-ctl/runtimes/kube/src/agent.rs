@@ -1,13 +1,13 @@
 //! Kubernetes agent, which keeps weave's peers in sync with the cluster's nodes (control.md 5.6).
 //!
 //! The `Agent` admits and connects to the nodes, publishes this peer's key, and adds it to the peer
-//! list (a ConfigMap). It also reports the node's network as available, and takes over the addresses
-//! of deleted nodes.
+//! list (a ConfigMap). It also reports the node's network as available, and takes over the
+//! addresses of deleted nodes.
 //!
-//! It first waits until the API server has delivered the peer list and its own node, and then until the
-//! daemon has the IPAM ring. From then on it is a *member*. Only a member whose node exists writes the
-//! peer list. It reclaims a peer's addresses only while it can reach a majority of the members, and
-//! after it has saved a lock on that peer in the list.
+//! It first waits until the API server has delivered the peer list and its own node, and then until
+//! the daemon has the IPAM ring. From then on it is a *member*. Only a member whose node exists
+//! writes the peer list. It reclaims a peer's addresses only while it can reach a majority of the
+//! members, and after it has saved a lock on that peer in the list.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -28,8 +28,8 @@ use crate::watch::WatchedResource;
 
 /// Time for which changes are collected before the agent acts on them.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
-/// Range of the delay before unfinished work is retried, in seconds. The delay is random so that nodes
-/// rarely compete to update the peer list.
+/// Range of the delay before unfinished work is retried, in seconds. The delay is random so that
+/// nodes rarely compete to update the peer list.
 const RETRY_S: std::ops::Range<f64> = 1.0..3.0;
 
 /// Reason why the daemon must restart: it waits for the IPAM ring, but all nodes that had the ring
@@ -37,8 +37,8 @@ const RETRY_S: std::ops::Range<f64> = 1.0..3.0;
 #[derive(Debug)]
 pub struct RingIsLost;
 
-/// Runs the agent until the ring is lost; errors are retried. `host_ready` completes once the ring exists
-/// and pods can use the network. It yields the addresses of the bridge, separated by commas.
+/// Runs the agent until the ring is lost; errors are retried. `host_ready` completes once the ring
+/// exists and pods can use the network. It yields the addresses of the bridge, separated by commas.
 pub async fn run(
     api: KubeApi,
     settings: &KubeSettings,
@@ -61,8 +61,8 @@ struct NodesView {
     own: Option<NodeIdentity>,
 }
 
-/// Keeps the daemon informed of which peers are nodes. This runs apart from the agent's requests to the
-/// API server, so that a slow request cannot delay the effect of a node's deletion.
+/// Keeps the daemon informed of which peers are nodes. This runs apart from the agent's requests to
+/// the API server, so that a slow request cannot delay the effect of a node's deletion.
 async fn follow_nodes(
     api: &KubeApi,
     settings: &KubeSettings,
@@ -192,8 +192,8 @@ impl Agent<'_> {
 
         if self.nodes.identity(node) != Some(identity) {
             self.api.set_identity(node, identity).await?;
-            // The other nodes have refused this one so far. Forget the targets, so that the step after the
-            // watch reports the new identity dials them again.
+            // The other nodes have refused this one so far. Forget the targets, so that the step
+            // after the watch reports the new identity dials them again.
             self.targets = None;
             return Ok(AgentProgress::Done);
         }
@@ -256,8 +256,8 @@ impl Agent<'_> {
         let reachable = peers.into_iter().map(|peer| peer.name).collect();
         let found = list.reclaimable(own, &self.nodes, &reachable);
 
-        // Act only if the previous step also found a candidate. The delay lets the latest changes to the ring
-        // arrive, including those from new connections.
+        // Act only if the previous step also found a candidate. The delay lets the latest changes
+        // to the ring arrive, including those from new connections.
         let waited = std::mem::replace(&mut self.candidate, found.clone()).is_some();
         if !waited {
             return Ok(());
@@ -266,8 +266,8 @@ impl Agent<'_> {
             return Ok(());
         };
 
-        // Confirm with the API server that the node is gone. It could be so new that the peer list has it,
-        // but the watch of nodes hasn't delivered it yet.
+        // Confirm with the API server that the node is gone. It could be so new that the peer list
+        // has it, but the watch of nodes hasn't delivered it yet.
         if !node.is_empty() && self.api.get(NODES, &node).await?.is_some() {
             return Ok(());
         }

@@ -64,8 +64,8 @@ impl KubeApi {
              contrib/kubernetes/weave.yaml does, or set KUBECONFIG to a valid file",
         )?;
 
-        // Time out quickly and retry, because a connection attempt that began before kube-proxy installed its
-        // rules never succeeds.
+        // Time out quickly and retry, because a connection attempt that began before kube-proxy
+        // installed its rules never succeeds.
         config.connect_timeout = Some(Duration::from_secs(3));
         Ok(Self(config.try_into()?))
     }
@@ -98,8 +98,8 @@ impl KubeApi {
         }
     }
 
-    /// Returns whether the API server reports that it is ready, which implies that it knows all custom
-    /// resource kinds.
+    /// Returns whether the API server reports that it is ready, which implies that it knows all
+    /// custom resource kinds.
     pub(crate) async fn has_started(&self) -> bool {
         let Ok(request) = Request::new("").get("readyz", &GetParams::default()) else {
             return false;
@@ -127,8 +127,8 @@ impl KubeApi {
     /// was read.
     pub(crate) async fn save(&self, list: &PeerList) -> Result<PeerList> {
         match self.put(&self.config_maps(), &list.config_map()).await {
-            // weave's manifest creates the ConfigMap and doesn't allow nodes to, so a missing one ends up here.
-            // Only Weave Net's manifest grants that permission.
+            // weave's manifest creates the ConfigMap and doesn't allow nodes to, so a missing one
+            // ends up here. Only Weave Net's manifest grants that permission.
             Err(error) if status(&error) == Some(FORBIDDEN) => bail!(
                 "cannot write the ConfigMap {CONFIG_MAP} ({}): apply weave's manifest or chart again",
                 cause(&error)
@@ -137,7 +137,8 @@ impl KubeApi {
         }
     }
 
-    /// Creates an object at `path`. If the object has a resource version, replaces that version instead.
+    /// Creates an object at `path`. If the object has a resource version, replaces that version
+    /// instead.
     pub(crate) async fn put(&self, path: &str, object: &Value) -> Result<Value> {
         let all = Request::new(path);
         let params = PostParams::default();
@@ -187,8 +188,8 @@ impl KubeApi {
         text: &str,
     ) -> Result<()> {
         let (namespace, object) = match subject {
-            // Use the node's name as its UID, as the kubelet does, so that `kubectl describe node` finds the
-            // Event.
+            // Use the node's name as its UID, as the kubelet does, so that `kubectl describe node`
+            // finds the Event.
             KubeEventSubject::Node => (
                 "default",
                 json!({"kind": "Node", "name": node, "uid": node}),
@@ -226,7 +227,8 @@ impl KubeApi {
         self.patch_node(node, patch).await
     }
 
-    /// Publishes a node's peer name and key in an annotation. Other nodes refuse its connections until then.
+    /// Publishes a node's peer name and key in an annotation. Other nodes refuse its connections
+    /// until then.
     pub(crate) async fn set_identity(&self, node: &str, identity: NodeIdentity) -> Result<()> {
         let patch =
             json!({"metadata": {"annotations": {IDENTITY_ANNOTATION: identity.to_string()}}});
@@ -259,8 +261,8 @@ impl KubeApi {
         self.list_typed(NETWORK_POLICIES, "").await
     }
 
-    /// Returns a stream that yields once initially, and then whenever a pod in weave's namespace changes on
-    /// this node.
+    /// Returns a stream that yields once initially, and then whenever a pod in weave's namespace
+    /// changes on this node.
     #[must_use]
     pub fn watch_own_pods(&self, node: &str) -> BoxStream<'static, ()> {
         let changes = self.watch(WatchedResource {
@@ -276,7 +278,8 @@ impl KubeApi {
         format!("/api/v1/namespaces/{}/pods", self.0.default_namespace())
     }
 
-    /// Like [`Self::list`], but without paging or pruning, for short lists whose fields are all needed.
+    /// Like [`Self::list`], but without paging or pruning, for short lists whose fields are all
+    /// needed.
     async fn list_typed<T: DeserializeOwned>(&self, path: &str, fields: &str) -> Result<Vec<T>> {
         let request = Request::new(path).list(&ListParams::default().fields(fields))?;
         let response = with_timeout(self.0.request(request)).await?;

@@ -11,14 +11,15 @@
 //! A pod sends packets for a Service to its gateway, the bridge, where kube-proxy's rules change
 //! their destination. weave knows nothing of these rules, and relies on two facts instead.
 //!
-//! **Connection tracking sees every flow.** It translates replies back, and changes the source port of a
-//! flow that would otherwise collide with a translated one. So the first and last packets of each flow
-//! must cross the bridge. An nftables rule marks packets that are tracked but not translated, and their
-//! flow then bypasses the bridge for a few seconds (`weave-ebpf/src/host_nat.rs`). If the rule is
-//! missing, traffic is only slower. Hosts outside Kubernetes do not load this code.
+//! **Connection tracking sees every flow.** It translates replies back, and changes the source port
+//! of a flow that would otherwise collide with a translated one. So the first and last packets of
+//! each flow must cross the bridge. An nftables rule marks packets that are tracked but not
+//! translated, and their flow then bypasses the bridge for a few seconds
+//! (`weave-ebpf/src/host_nat.rs`). If the rule is missing, traffic is only slower. Hosts outside
+//! Kubernetes do not load this code.
 //!
-//! **Egress rules apply after the translation.** A frame for the gateway is checked where it leaves the
-//! bridge, against the rules of the port that has its source MAC address
+//! **Egress rules apply after the translation.** A frame for the gateway is checked where it leaves
+//! the bridge, against the rules of the port that has its source MAC address
 //! (`weave-ebpf/src/policy/translated.rs`). This needs neither a firewall rule nor a packet mark.
 //!
 //! The bridge has a static entry for each container whose addresses are checked, and floods no

@@ -1,7 +1,7 @@
 //! Kubernetes nodes, reduced to what the network needs.
 //!
-//! `ClusterNodes` is kept current from a watch. It tells the daemon which addresses to connect to, and
-//! which peers to admit.
+//! `ClusterNodes` is kept current from a watch. It tells the daemon which addresses to connect to,
+//! and which peers to admit.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,12 +26,12 @@ pub(crate) struct ClusterNodes(BTreeMap<String, NodeSummary>);
 struct NodeSummary {
     /// Address of the node's daemon; `None` if the node has no address yet, or cannot run weave.
     address: Option<IpAddr>,
-    /// Bridge addresses from the node's annotation; `None` unless its condition `NetworkUnavailable` is
-    /// false.
+    /// Bridge addresses from the node's annotation; `None` unless its condition
+    /// `NetworkUnavailable` is false.
     network: Option<String>,
     identity: Option<NodeIdentity>,
-    /// All addresses of the node if it runs Weave Net, which publishes no key and is admitted by address.
-    /// Empty otherwise.
+    /// All addresses of the node if it runs Weave Net, which publishes no key and is admitted by
+    /// address. Empty otherwise.
     keyless: Vec<IpAddr>,
 }
 

@@ -1,7 +1,7 @@
 //! Kubernetes objects, with the fields that a migration from or to Weave Net reads.
 //!
-//! Types with a field `other` store all unknown fields there, so that objects can be changed and written
-//! back without losing anything, whatever the version of Kubernetes.
+//! Types with a field `other` store all unknown fields there, so that objects can be changed and
+//! written back without losing anything, whatever the version of Kubernetes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -296,8 +296,9 @@ impl PodSpec {
         })
     }
 
-    /// Returns whether a pod of [`DAEMON_SET`] still has to be migrated. This includes pods in which `kubectl
-    /// apply` has left `weave-npc` beside weave, because weave cannot start in those.
+    /// Returns whether a pod of [`DAEMON_SET`] still has to be migrated. This includes pods in
+    /// which `kubectl apply` has left `weave-npc` beside weave, because weave cannot start in
+    /// those.
     #[must_use]
     pub fn needs_migration(&self) -> bool {
         self.runs_weave_net() || self.container(NPC_CONTAINER).is_some()
@@ -361,8 +362,8 @@ impl NetworkPolicy {
         rules.filter_map(|rule| rule["ports"].as_array()).flatten()
     }
 
-    /// Returns whether a rule refers to a port by name instead of by number. `weave-npc` ignores such a
-    /// policy entirely.
+    /// Returns whether a rule refers to a port by name instead of by number. `weave-npc` ignores
+    /// such a policy entirely.
     #[must_use]
     pub fn has_named_port(&self) -> bool {
         self.ports().any(|port| port["port"].is_string())

@@ -11,8 +11,8 @@ use crate::nodes::ClusterNodes;
 
 /// Name of the ConfigMap.
 pub(crate) const CONFIG_MAP: &str = "weave-net";
-/// Prefix of the annotations. A lock is an annotation whose key names the peer being removed, and whose
-/// value names the peer that is removing it.
+/// Prefix of the annotations. A lock is an annotation whose key names the peer being removed, and
+/// whose value names the peer that is removing it.
 const PREFIX: &str = "kube-peers.weave.works/";
 /// Annotation with the list.
 const PEERS: &str = "kube-peers.weave.works/peers";
@@ -96,8 +96,8 @@ impl PeerList {
             .filter(|entry| !nodes.contains(&entry.node))
     }
 
-    /// Adds a peer as the only peer of its node. Earlier peers of that node become orphans, and any lock on
-    /// the new peer is removed. Returns whether the list has changed.
+    /// Adds a peer as the only peer of its node. Earlier peers of that node become orphans, and any
+    /// lock on the new peer is removed. Returns whether the list has changed.
     pub(crate) fn register(&mut self, own: &PeerListEntry) -> bool {
         let related = self
             .entries

@@ -1,5 +1,5 @@
-//! The Secret in which the nodes share the cluster's password (control.md 5.6). All nodes watch it, so a
-//! change reaches them at the same time, however long a rollout takes.
+//! The Secret in which the nodes share the cluster's password (control.md 5.6). All nodes watch it,
+//! so a change reaches them at the same time, however long a rollout takes.
 //!
 //! The manifest creates the Secret empty, and nodes may only update it. They must not be allowed to
 //! create Secrets, because that would let them obtain the token of another service account.
@@ -23,15 +23,16 @@ pub const SECRET: &str = "weave-net";
 pub struct ClusterSecret {
     /// Value of the key `password`, which is never empty.
     pub password: Password,
-    /// Whether the key `encrypt` is `true`. That means that the user supplied the password, and that it also
-    /// protects pod traffic.
+    /// Whether the key `encrypt` is `true`. That means that the user supplied the password, and
+    /// that it also protects pod traffic.
     pub encrypts: bool,
 }
 
 /// Result of reading the Secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SecretState {
-    /// The manifest doesn't allow weave to read the Secret, as is the case with Weave Net's manifest.
+    /// The manifest doesn't allow weave to read the Secret, as is the case with Weave Net's
+    /// manifest.
     Forbidden,
     /// The Secret was deleted.
     Missing,
@@ -62,15 +63,15 @@ impl ClusterSecret {
         })
     }
 
-    /// Sets weave's two keys in a Secret and leaves the others, because kops and Kubespray store Weave Net's
-    /// password in the same Secret.
+    /// Sets weave's two keys in a Secret and leaves the others, because kops and Kubespray store
+    /// Weave Net's password in the same Secret.
     fn write(&self, object: &mut Value) {
         object["data"]["password"] = json!(ByteString(self.password.as_bytes().to_vec()));
         object["data"]["encrypt"] = json!(ByteString(self.encrypts.to_string().into_bytes()));
     }
 
-    /// Generates a random 256-bit password, which authenticates peers but doesn't turn on encryption of pod
-    /// traffic.
+    /// Generates a random 256-bit password, which authenticates peers but doesn't turn on
+    /// encryption of pod traffic.
     pub(crate) fn generate() -> Self {
         let digits = weave_mesh::secrets::fresh::<32>().map(|byte| format!("{byte:02x}"));
         Self {
@@ -85,8 +86,8 @@ impl KubeApi {
         format!("/api/v1/namespaces/{}/secrets", self.0.default_namespace())
     }
 
-    /// Reads [`SECRET`], and updates it if it exists and `update` returns different content. Returns its
-    /// resulting state.
+    /// Reads [`SECRET`], and updates it if it exists and `update` returns different content.
+    /// Returns its resulting state.
     ///
     /// # Errors
     /// If the API server does not answer, or another node has changed the Secret concurrently.
@@ -112,7 +113,8 @@ impl KubeApi {
         Ok(SecretState::Filled(new))
     }
 
-    /// Returns a stream with the initial state of the Secret `name`, and its state after each change.
+    /// Returns a stream with the initial state of the Secret `name`, and its state after each
+    /// change.
     #[must_use]
     pub fn watch_secret(&self, name: &str) -> BoxStream<'static, SecretState> {
         let changes = self.watch(WatchedResource {

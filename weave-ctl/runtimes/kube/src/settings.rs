@@ -99,8 +99,8 @@ impl<F: Fn(&str) -> Option<String>> Variables<F> {
             .map(|value| !["0", "false"].contains(&value.trim()))
     }
 
-    /// Reads a switch the way Weave Net does, where only `0` turns it off. A cluster with `EXPECT_NPC=false`
-    /// therefore still enforces its policies.
+    /// Reads a switch the way Weave Net does, where only `0` turns it off. A cluster with
+    /// `EXPECT_NPC=false` therefore still enforces its policies.
     fn is_on(&self, name: &str) -> bool {
         (self.0)(name).is_none_or(|value| value != "0")
     }
@@ -120,7 +120,8 @@ impl<F: Fn(&str) -> Option<String>> Variables<F> {
 
         for (flag, variable, default) in [
             ("ipalloc-range", "IPALLOC_RANGE", None),
-            // IPv6 is off by default, because pods of a cluster without IPv6 must not get an IPv6 default route.
+            // IPv6 is off by default, because pods of a cluster without IPv6 must not get an IPv6
+            // default route.
             ("ipalloc-range6", "IPALLOC_RANGE6", Some("none")),
             ("conn-limit", "CONN_LIMIT", None),
             ("metrics-addr", "WEAVE_METRICS_ADDR", Some(METRICS)),

@@ -1,8 +1,8 @@
-//! Decides how the daemon of a node starts: which peers it connects to, whether its saved data is still
-//! valid, and whether it may create an IPAM ring.
+//! Decides how the daemon of a node starts: which peers it connects to, whether its saved data is
+//! still valid, and whether it may create an IPAM ring.
 //!
-//! `prepare` returns the answers as a `KubeStartPlan`. They prevent a second ring in a cluster that is
-//! scaled to zero nodes and back.
+//! `prepare` returns the answers as a `KubeStartPlan`. They prevent a second ring in a cluster that
+//! is scaled to zero nodes and back.
 
 use std::time::Duration;
 
@@ -143,8 +143,8 @@ async fn share_password(
         KubePasswordSource::Secret { saved } => {
             api.share(|found| match found {
                 None if is_new => Some(ClusterSecret::generate()),
-                // Secret and peer list are both empty, so the manifest was deleted and applied again. Restore the
-                // password that this node last used.
+                // Secret and peer list are both empty, so the manifest was deleted and applied
+                // again. Restore the password that this node last used.
                 None if list.is_new() => saved.clone(),
                 _ => None,
             })
@@ -181,8 +181,8 @@ fn decide(
     let is_new = !(local.has_pods || has_valid_data);
     let ring_exists = list.members(nodes).any(|entry| entry.node != own);
     if is_new {
-        // Earlier peers of this node are obsolete. If this node creates a new ring, all other peers are obsolete
-        // too, so that a deleted node which returns discards its old ring.
+        // Earlier peers of this node are obsolete. If this node creates a new ring, all other peers
+        // are obsolete too, so that a deleted node which returns discards its old ring.
         list.make_orphans(|node| node == own || !ring_exists);
     }
 

@@ -2,10 +2,10 @@
 //! continues where it stopped, or with a new list
 //! (<https://kubernetes.io/docs/reference/using-api/api-concepts/#efficient-detection-of-changes>).
 //!
-//! A `ResourceWatch` starts with a complete list, which gives it a position (a resource version), and then
-//! streams changes from there. After a broken connection it resumes from its position. After an error
-//! status from the server it drops the position and lists again, so the consumer never applies changes
-//! across a gap.
+//! A `ResourceWatch` starts with a complete list, which gives it a position (a resource version),
+//! and then streams changes from there. After a broken connection it resumes from its position.
+//! After an error status from the server it drops the position and lists again, so the consumer
+//! never applies changes across a gap.
 
 use std::time::Duration;
 
@@ -40,9 +40,11 @@ pub(crate) struct WatchedResource {
     pub(crate) paths: Vec<String>,
     /// Field selector; empty for all objects.
     pub(crate) fields: String,
-    /// Whether to treat a kind that the server doesn't know as having no objects, instead of as an error.
+    /// Whether to treat a kind that the server doesn't know as having no objects, instead of as an
+    /// error.
     pub(crate) optional: bool,
-    /// Whether to also treat the kind as empty if weave isn't allowed to read it, as with an older manifest.
+    /// Whether to also treat the kind as empty if weave isn't allowed to read it, as with an older
+    /// manifest.
     pub(crate) may_be_forbidden: bool,
 }
 
@@ -199,9 +201,9 @@ impl ResourceWatch {
                 "the API server does not know this kind"
             );
 
-            // A starting API server briefly answers 404 for custom kinds. To avoid dropping objects by mistake,
-            // treat a kind as missing only after a second 404. The very first list needs no second attempt if
-            // the server reports that it is ready.
+            // A starting API server briefly answers 404 for custom kinds. To avoid dropping objects
+            // by mistake, treat a kind as missing only after a second 404. The very first list
+            // needs no second attempt if the server reports that it is ready.
             if is_confirmed {
                 return Ok(Vec::new());
             }

@@ -34,8 +34,8 @@ enum WaitCondition {
     Nothing,
 }
 
-/// Entry point that bypasses Rust's runtime setup. That setup ignores `SIGPIPE` and may open files, and the
-/// container's command would inherit both.
+/// Entry point that bypasses Rust's runtime setup. That setup ignores `SIGPIPE` and may open files,
+/// and the container's command would inherit both.
 #[unsafe(no_mangle)]
 extern "C" fn main(argc: c_int, argv: *const *const c_char) -> c_int {
     let given = usize::try_from(argc).unwrap_or(0);

@@ -1,5 +1,5 @@
-//! Signal handling while waiting. The first process of a container only receives signals for which it has
-//! a handler, so without one, `docker stop` would wait for its full timeout.
+//! Signal handling while waiting. The first process of a container only receives signals for which
+//! it has a handler, so without one, `docker stop` would wait for its full timeout.
 
 use std::ffi::c_int;
 

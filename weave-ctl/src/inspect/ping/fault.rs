@@ -41,7 +41,8 @@ impl PingFaultCause {
     }
 }
 
-/// First fault found on a connection: its cause, a description, and the steps that the user can take.
+/// First fault found on a connection: its cause, a description, and the steps that the user can
+/// take.
 #[derive(Debug, Serialize)]
 pub(super) struct PingFault {
     pub(super) cause: PingFaultCause,

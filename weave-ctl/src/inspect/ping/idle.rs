@@ -1,5 +1,5 @@
-//! Opens the paths between hosts that a test needs. In a large cluster, most pairs of hosts have no path
-//! until traffic flows, so there would be nothing to report.
+//! Opens the paths between hosts that a test needs. In a large cluster, most pairs of hosts have no
+//! path until traffic flows, so there would be nothing to report.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -26,7 +26,8 @@ fn path(view: &ClusterView, from: &str, to: &str) -> Option<PathKind> {
     Some(view.path(host(view, from)?, &host(view, to)?.peer))
 }
 
-/// Asks the host `from` to open its path to `to`. Returns `None` if it couldn't be asked, or declines.
+/// Asks the host `from` to open its path to `to`. Returns `None` if it couldn't be asked, or
+/// declines.
 async fn request(client: &DaemonClient, view: &ClusterView, from: &str, to: &str) -> Option<()> {
     let request = RunProbe {
         peer: host(view, from)?.peer.clone(),

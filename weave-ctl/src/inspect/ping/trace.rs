@@ -45,8 +45,8 @@ pub(super) struct PingPair {
     /// Destination as the user has written it.
     text: String,
     port: Port,
-    /// If the destination is a backend of a Kubernetes Service: the call to that Service, and the Service's
-    /// port.
+    /// If the destination is a backend of a Kubernetes Service: the call to that Service, and the
+    /// Service's port.
     call: Option<(Arc<ServiceCall>, Port)>,
 }
 
@@ -102,14 +102,14 @@ pub(super) struct PingAttempt {
     pub(super) result: Result<String, PingFault>,
 }
 
-/// Fresh view of the cluster for explaining lost packets, with the time at which its query started. All
-/// traces share it, so that simultaneous losses cause only one query.
+/// Fresh view of the cluster for explaining lost packets, with the time at which its query started.
+/// All traces share it, so that simultaneous losses cause only one query.
 #[derive(Default)]
 pub(super) struct LaterView(Mutex<Option<(Instant, Arc<ClusterView>)>>);
 
 impl LaterView {
-    /// Returns a view whose query started no earlier than `lost_at`, running `query` if necessary. An older
-    /// view might not reflect the loss.
+    /// Returns a view whose query started no earlier than `lost_at`, running `query` if necessary.
+    /// An older view might not reflect the loss.
     async fn since(
         &self,
         lost_at: Instant,
@@ -270,8 +270,8 @@ impl<'a> ConnectionTrace<'a> {
             ),
         }
 
-        // Check policy for the name itself. That verdict covers the DNS lookup, and also the further addresses
-        // that this test sends no packet to.
+        // Check policy for the name itself. That verdict covers the DNS lookup, and also the
+        // further addresses that this test sends no packet to.
         if targets.len() != 1
             && let Some(own) = client.addresses.first()
             && let Ok(verdict) = self.check(question(*own, text, *port)).await
@@ -292,8 +292,8 @@ impl<'a> ConnectionTrace<'a> {
                 .await;
         }
 
-        // Report the DNS error only for a name with dots. A name without dots is more likely a mistyped
-        // container name.
+        // Report the DNS error only for a name with dots. A name without dots is more likely a
+        // mistyped container name.
         if text.contains('.') {
             resolved?;
         }
@@ -372,8 +372,8 @@ impl<'a> ConnectionTrace<'a> {
             return Err(PingFault::new(PingFaultCause::NotTried, what, run));
         }
 
-        // A silent server host is not a fault yet, because its kernel keeps forwarding without the daemon.
-        // Keep the fault, and report it only if packets are lost too.
+        // A silent server host is not a fault yet, because its kernel keeps forwarding without the
+        // daemon. Keep the fault, and report it only if packets are lost too.
         let last = server.map(|server| self.host_of(server)).transpose();
         let (last, down) =
             last.map_or_else(|fault| (None, Some(fault)), |host| (host.flatten(), None));
@@ -424,8 +424,8 @@ impl<'a> ConnectionTrace<'a> {
             })
         });
 
-        // The diagnosis below uses ICMP echo, so check whether policy allows that. The caller has only checked
-        // `port`.
+        // The diagnosis below uses ICMP echo, so check whether policy allows that. The caller has
+        // only checked `port`.
         let may_echo = port == ECHO || self.allows_echo(first, pair, addresses).await;
 
         let hosts = [Some(first), last];
@@ -477,8 +477,8 @@ impl<'a> ConnectionTrace<'a> {
         Ok(summary)
     }
 
-    /// Asks the server's host for the sockets that listen on the protocol of `port` in the container at
-    /// `target`. Returns `None` if that can't be determined.
+    /// Asks the server's host for the sockets that listen on the protocol of `port` in the
+    /// container at `target`. Returns `None` if that can't be determined.
     async fn listeners(
         &self,
         host: Option<&Host>,
@@ -635,8 +635,8 @@ impl<'a> ConnectionTrace<'a> {
         }
     }
 
-    /// Explains lost packets. Queries the cluster again, because the hosts at both ends may have noticed the
-    /// cause only when the packets were sent.
+    /// Explains lost packets. Queries the cluster again, because the hosts at both ends may have
+    /// noticed the cause only when the packets were sent.
     async fn silence(&self, what: String, ends: [Option<&Host>; 2]) -> PingFault {
         let query = async {
             query_cluster(self.client, Wanted::default())
@@ -673,9 +673,9 @@ impl<'a> ConnectionTrace<'a> {
     }
 }
 
-/// Fails for a paused or disconnected container, because probes would be misleading. The kernel still
-/// accepts connections for a paused container, and another container may be answering at the address of
-/// a disconnected one.
+/// Fails for a paused or disconnected container, because probes would be misleading. The kernel
+/// still accepts connections for a paused container, and another container may be answering at the
+/// address of a disconnected one.
 fn ensure_usable(container: &Container) -> Result<(), PingFault> {
     let Container {
         end, host, state, ..

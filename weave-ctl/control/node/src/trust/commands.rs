@@ -361,7 +361,8 @@ impl HostTrust {
         Ok(().into())
     }
 
-    /// Withdraws the invitation tokens whose ID starts with `id`, which needs at least 8 characters.
+    /// Withdraws the invitation tokens whose ID starts with `id`, which needs at least 8
+    /// characters.
     fn withdraw(&mut self, id: &str) -> Result<Reply, String> {
         let withdrawn = self.change().map_or(0, |ours| {
             ours.invitations

@@ -199,8 +199,8 @@ impl Listeners {
             conflicts
                 .open_http(&options.config.status_addr, Some(&guard))
                 .await?,
-            // The guard would refuse requests from containers, and Prometheus often runs in one, so the
-            // metrics listener has none.
+            // The guard would refuse requests from containers, and Prometheus often runs in one, so
+            // the metrics listener has none.
             conflicts
                 .open_http(&options.config.metrics_addr, None)
                 .await?,
@@ -307,8 +307,8 @@ fn is_transient(error: &NetError) -> bool {
     is_out_of_resources || source.kind() == io::ErrorKind::TimedOut
 }
 
-/// Returns the first port that is free for both UDP and TCP, starting with `preferred`. A port whose
-/// sockets were inherited from the previous daemon counts as free.
+/// Returns the first port that is free for both UDP and TCP, starting with `preferred`. A port
+/// whose sockets were inherited from the previous daemon counts as free.
 fn choose_dns_port(preferred: u16) -> u16 {
     let inherited = weave_sockets::snapshot();
     std::iter::once(preferred)

@@ -91,8 +91,8 @@ impl SavedState {
         record_encryption(store, &stored, is_encrypted)?;
 
         let returned = stored.flags.get(RETURNED).filter(|file| !file.is_empty());
-        // `weave stop --for-weave-net` saves a fingerprint of Weave Net 2's data file. If the file has
-        // changed since, Weave Net 2 has run in the meantime, so import its newer state.
+        // `weave stop --for-weave-net` saves a fingerprint of Weave Net 2's data file. If the file
+        // has changed since, Weave Net 2 has run in the meantime, so import its newer state.
         let is_newer = returned.is_some_and(|file| *file != legacy::fingerprint(data_dir));
         let has_returned = returned.is_some();
         if first_launch || is_newer {
@@ -424,8 +424,8 @@ impl InitialPeers {
     ) -> anyhow::Result<Self> {
         let stored = &saved.stored;
         let was_stopped = options.paths.run_dir.join(STOP_FILE).exists();
-        // A host that has lost its copy of the IPAM ring must remember its peers, because they may still
-        // have one.
+        // A host that has lost its copy of the IPAM ring must remember its peers, because they may
+        // still have one.
         let has_lost_ring =
             saved.identity.had_ring && stored.ipam.iter().all(|ipam| ipam.ring.entries.is_empty());
         let flag = |name| stored.flags.get(name).map(String::as_str);
@@ -441,8 +441,8 @@ impl InitialPeers {
         let launch = options.launch.clone().unwrap_or_default();
         // The first start by `weave launch` itself is not a restart.
         options.managed &= launch.is_empty() || flag(LAUNCH) == Some(&launch);
-        // A host that resumes its membership must start even if Docker is down or another program has
-        // taken the proxy's address, so treat it like a start by a service manager.
+        // A host that resumes its membership must start even if Docker is down or another program
+        // has taken the proxy's address, so treat it like a start by a service manager.
         options.managed |= options.resume;
 
         let crashed = flag(STOPPED) == Some("no");
@@ -480,8 +480,8 @@ impl InitialPeers {
                 replace: true,
             },
             restarts,
-            // A host with a host key keeps its peers: it cannot join another cluster, and its user has
-            // never listed any peers on the command line.
+            // A host with a host key keeps its peers: it cannot join another cluster, and its user
+            // has never listed any peers on the command line.
             forgets_peers: was_stopped && !resume && !has_lost_ring && !has_key,
             flags: flags
                 .into_iter()

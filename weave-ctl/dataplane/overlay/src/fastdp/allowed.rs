@@ -19,12 +19,12 @@ pub(super) type Prefixes = BTreeMap<(AllowedKey, u32), AllowedEntry>;
 /// The data from which the map's entries are computed.
 #[derive(Default)]
 pub(super) struct AllowedMapInput {
-    /// `None` in a cluster without host keys. Also `None` after a restart until the addresses are known,
-    /// so that the previous daemon's entries stay in the map.
+    /// `None` in a cluster without host keys. Also `None` after a restart until the addresses are
+    /// known, so that the previous daemon's entries stay in the map.
     addresses: Option<Arc<AllowedAddresses>>,
     own_name: Option<PeerName>,
-    /// Last known short ID of each host. A host that leaves the topology keeps its ID here, because the
-    /// kernel keeps its next hop too.
+    /// Last known short ID of each host. A host that leaves the topology keeps its ID here, because
+    /// the kernel keeps its next hop too.
     short_ids: BTreeMap<PeerName, u16>,
     /// Whether the BPF map is up to date with these fields.
     pub(super) is_written: bool,
@@ -77,8 +77,8 @@ impl AllowedMapInput {
         self.own_name = tables.own_name;
     }
 
-    /// Returns the entries of the map, or `None` if the allowed addresses are not known. Hosts without a
-    /// short ID get no entries.
+    /// Returns the entries of the map, or `None` if the allowed addresses are not known. Hosts
+    /// without a short ID get no entries.
     pub(super) fn prefixes(&self) -> Option<Prefixes> {
         let addresses = self.addresses.as_deref()?;
         let mut prefixes = Prefixes::new();
@@ -107,8 +107,8 @@ impl AllowedMapInput {
         }
 
         for address in addresses.broadcasts.iter().copied().map(IpAddr::V4) {
-            // One subnet's broadcast address can be a container's address in a wider subnet, so keep the
-            // owner in the entry.
+            // One subnet's broadcast address can be a container's address in a wider subnet, so
+            // keep the owner in the entry.
             let owner = addresses.owner(address);
             let mut entry = owner
                 .and_then(|owner| self.host_entry(owner, AllowedEntry::OWNER))

@@ -64,8 +64,8 @@ pub enum Hook {
     CountIn,
     /// Secondary port of a container, for counting: frames out of the container.
     CountOut,
-    /// Docker's bridge for a named network: frames to the host's stack. This hook, `FromGateway` and
-    /// `ToGateway` always use clsact filters.
+    /// Docker's bridge for a named network: frames to the host's stack. This hook, `FromGateway`
+    /// and `ToGateway` always use clsact filters.
     Gate,
     /// Docker's bridge for a named network: frames from the host's stack.
     FromGateway,
@@ -152,8 +152,9 @@ impl Hook {
         }
     }
 
-    /// Returns the priority of the clsact filter. The network policy filters run after the fast path's
-    /// filter. They never see the frames that it redirects, so it applies policy to those itself.
+    /// Returns the priority of the clsact filter. The network policy filters run after the fast
+    /// path's filter. They never see the frames that it redirects, so it applies policy to those
+    /// itself.
     #[must_use]
     pub fn priority(self) -> u16 {
         PRIORITY
@@ -238,8 +239,8 @@ pub(crate) fn attach(
     Ok(AttachMode::Clsact)
 }
 
-/// Attaches a program to a new interface with a clsact filter. This is quicker than a TCX link, which
-/// takes the kernel about 20 ms and blocks changes to all other interfaces. [`attach`] and
+/// Attaches a program to a new interface with a clsact filter. This is quicker than a TCX link,
+/// which takes the kernel about 20 ms and blocks changes to all other interfaces. [`attach`] and
 /// [`remove_filter_of`] can replace the filter with a link later.
 pub(crate) fn attach_filter(
     program: &mut SchedClassifier,
@@ -275,7 +276,8 @@ fn attach_tcx(
                     drop(program.take_link(id)?);
                     return Ok(());
                 }
-                // The link belongs to a deleted interface whose index has been reused, so create a new one.
+                // The link belongs to a deleted interface whose index has been reused, so create a
+                // new one.
                 Err(error) => {
                     tracing::debug!(%error, pin = %pin.display(), "replacing an unusable BPF link");
                     fs::remove_file(pin)?;

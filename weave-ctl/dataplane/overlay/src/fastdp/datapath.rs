@@ -62,8 +62,8 @@ pub struct AttachedUnderlay {
     pub mtu: u32,
     /// State of XDP on the interface.
     pub xdp: xdp::XdpStatus,
-    /// Whether [`Hook::Guard`] is attached. `None` means unknown, as an earlier daemon may have attached
-    /// it.
+    /// Whether [`Hook::Guard`] is attached. `None` means unknown, as an earlier daemon may have
+    /// attached it.
     guarded: Option<bool>,
 }
 
@@ -97,8 +97,9 @@ pub struct Datapath {
     repairs: RepairStatistics,
     /// Whether the programs forward frames; see [`Datapath::without_forwarding`].
     forwards: bool,
-    /// Whether the host applies NAT to connections between containers. If so, new flows must pass the
-    /// bridge, and every port needs [`Hook::ToPort`] to detect which of them can bypass it later.
+    /// Whether the host applies NAT to connections between containers. If so, new flows must pass
+    /// the bridge, and every port needs [`Hook::ToPort`] to detect which of them can bypass it
+    /// later.
     host_nat: HostNat,
 }
 
@@ -117,7 +118,8 @@ impl Datapath {
         let loaded = loader::load(bpf_dir, host_nat, max_containers)?;
         let maps = FastPathMaps::open(bpf_dir)?;
 
-        // The previous daemon's TAP device disappeared when that daemon exited, so forget its index.
+        // The previous daemon's TAP device disappeared when that daemon exited, so forget its
+        // index.
         let config = Config {
             sleeve_ifindex: 0,
             listeners_until_ns: 0,
@@ -223,8 +225,8 @@ impl Datapath {
         Ok(self.maps.set_memberships(ifindex, wanted)?)
     }
 
-    /// Sets the source addresses that each host may use; `None` in a cluster without host keys. Until
-    /// the first call, the addresses written by the previous daemon apply.
+    /// Sets the source addresses that each host may use; `None` in a cluster without host keys.
+    /// Until the first call, the addresses written by the previous daemon apply.
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be updated. The address check is enabled even then.
@@ -256,8 +258,8 @@ impl Datapath {
         &self.maps
     }
 
-    /// Sets when this host's membership lease ends, as a time since boot. From then on the BPF programs
-    /// drop this host's frames. `None` means that the lease never ends.
+    /// Sets when this host's membership lease ends, as a time since boot. From then on the BPF
+    /// programs drop this host's frames. `None` means that the lease never ends.
     ///
     /// # Errors
     /// If the kernel refuses to write the map.
@@ -288,8 +290,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Returns the attachments that should exist, each as a hook, an interface name and an interface
-    /// index. `Hook::Port` is left out for new ports that still wait for their TCX link.
+    /// Returns the attachments that should exist, each as a hook, an interface name and an
+    /// interface index. `Hook::Port` is left out for new ports that still wait for their TCX link.
     #[must_use]
     pub fn hooks(&self) -> Vec<(Hook, String, u32)> {
         let mut hooks = Vec::new();

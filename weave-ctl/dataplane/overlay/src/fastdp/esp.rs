@@ -40,8 +40,8 @@ pub fn derive_key(
     Some(key)
 }
 
-/// Returns the nonce and SPI of each lane in which `receiver` receives. A lane is one of the parallel
-/// security associations of a tunnel. Returns `None` if [`derive_key`] does.
+/// Returns the nonce and SPI of each lane in which `receiver` receives. A lane is one of the
+/// parallel security associations of a tunnel. Returns `None` if [`derive_key`] does.
 #[must_use]
 pub fn lane_parameters(
     secret: &SessionKey,

@@ -35,7 +35,8 @@ pub struct FastPathMaps {
     last_generation: u64,
     lease: Array<MapData, u64>,
     config: Array<MapData, Config>,
-    /// Configuration as this daemon last wrote it; `None` while the previous daemon's is still in use.
+    /// Configuration as this daemon last wrote it; `None` while the previous daemon's is still in
+    /// use.
     written_config: Option<Config>,
     /// Number of repairs of the configuration since the last report.
     config_repaired: usize,
@@ -46,7 +47,8 @@ pub struct FastPathMaps {
     senders: MirroredMap<Ipv6, VxlanSender>,
     sources: MirroredMap<u32, PortSources>,
     refused: BpfHashMap<u32, RefusedFrame>,
-    /// For each port, the MAC address that the user chose and the address that replaces it on the bridge.
+    /// For each port, the MAC address that the user chose and the address that replaces it on the
+    /// bridge.
     pub(super) substitutes: MirroredMap<u32, [[u8; 6]; 2]>,
     /// Ports with a bandwidth limit.
     pub(super) limited: MirroredMap<u32, u32>,
@@ -156,8 +158,8 @@ impl FastPathMaps {
         })
     }
 
-    /// Runs `change`, and then invalidates the flow cache of the BPF programs. The cache is invalidated
-    /// even if `change` fails, because it may have been partly applied.
+    /// Runs `change`, and then invalidates the flow cache of the BPF programs. The cache is
+    /// invalidated even if `change` fails, because it may have been partly applied.
     fn change<T>(
         &mut self,
         change: impl FnOnce(&mut Self) -> Result<T, MapsError>,
@@ -269,8 +271,8 @@ impl FastPathMaps {
         self.floods.replace(wanted).map(drop)
     }
 
-    /// Replaces the multicast groups. A `COMPLETE` entry enables filtering for a port or neighbour. Stale
-    /// ones are removed first, so that no filter is active with only some of its groups.
+    /// Replaces the multicast groups. A `COMPLETE` entry enables filtering for a port or neighbour.
+    /// Stale ones are removed first, so that no filter is active with only some of its groups.
     pub(crate) fn sync_listeners(
         &mut self,
         wanted: &BTreeMap<GroupListenerKey, u32>,
@@ -336,8 +338,8 @@ impl FastPathMaps {
         self.change(|maps| maps.subnets.replace(wanted, |_| true))
     }
 
-    /// Returns the interface indices of the ports that are on any named network, or not on the default
-    /// one. A port may appear more than once.
+    /// Returns the interface indices of the ports that are on any named network, or not on the
+    /// default one. A port may appear more than once.
     pub fn member_ports(&self) -> impl Iterator<Item = &u32> {
         self.members.written().keys().map(|member| &member.port)
     }
@@ -393,7 +395,8 @@ impl FastPathMaps {
         })
     }
 
-    /// Returns, for each host's short ID, the last source address that the host used without permission.
+    /// Returns, for each host's short ID, the last source address that the host used without
+    /// permission.
     ///
     /// # Errors
     /// If the kernel refuses to read the map.

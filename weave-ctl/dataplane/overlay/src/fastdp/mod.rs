@@ -6,12 +6,13 @@
 //! both tables for a pair of containers, with the finished outer header
 //! (`weave-ebpf/src/flow_cache.rs`). Every change of a map replaces one generation number, which
 //! invalidates all entries at once. Network policy and the packet's length are checked each time.
-//! With netkit (docs/reference/kernels.md), the cache is consulted inside the container's interface.
+//! With netkit (docs/reference/kernels.md), the cache is consulted inside the container's
+//! interface.
 //!
 //! **Only the daemon writes to its BPF maps.** It regularly compares them with its own copy, and
-//! repairs entries that other programs have changed (`table.rs`). It only restores the MAC addresses
-//! of this host's containers, because the BPF programs learn all others again from the next frame.
-//! Repairs are counted in the status, the report and the metrics.
+//! repairs entries that other programs have changed (`table.rs`). It only restores the MAC
+//! addresses of this host's containers, because the BPF programs learn all others again from the
+//! next frame. Repairs are counted in the status, the report and the metrics.
 //!
 //! **New containers do not wait for each other.** The kernel needs about 20 ms for each TCX link,
 //! and changes no other interface meanwhile. The program of a new container is therefore attached

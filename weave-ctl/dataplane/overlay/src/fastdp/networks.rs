@@ -151,8 +151,8 @@ pub fn are_pinned(bpf_dir: &Path) -> bool {
     FastPathMaps::open(bpf_dir).is_ok_and(|maps| maps.has_networks())
 }
 
-/// Stops the previous daemon's programs from forwarding. The programs on `ports` (interface indices)
-/// stay attached, so that networks remain isolated from each other.
+/// Stops the previous daemon's programs from forwarding. The programs on `ports` (interface
+/// indices) stay attached, so that networks remain isolated from each other.
 ///
 /// # Errors
 /// If a map cannot be written, or a link cannot be removed.

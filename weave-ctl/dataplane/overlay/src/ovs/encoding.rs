@@ -173,8 +173,8 @@ impl MatchPart {
     }
 }
 
-/// Returns the identifier of a key's flow. It is a hash of the values and the mask, so a later daemon
-/// computes the same identifier as long as it matches on the same fields.
+/// Returns the identifier of a key's flow. It is a hash of the values and the mask, so a later
+/// daemon computes the same identifier as long as it matches on the same fields.
 pub(super) fn flow_id(key: &OvsFlowKey) -> FlowId {
     let both = MatchPart::Values
         .encode(key)

@@ -43,8 +43,8 @@ pub(super) struct FlowStatistics {
     pub verdicts: BTreeMap<&'static str, u64>,
     /// Traffic by short ID of the neighbour.
     pub traffic: BTreeMap<u32, NeighbourTraffic>,
-    /// Shares `tallies` with the traffic sampler, so that it can read them without taking the lock that
-    /// is held during netlink calls.
+    /// Shares `tallies` with the traffic sampler, so that it can read them without taking the lock
+    /// that is held during netlink calls.
     pub meter: Arc<Tallies>,
     tallies: BTreeMap<ShortId, Arc<Tally>>,
 }
@@ -178,8 +178,8 @@ impl OvsFlowTable {
         Some(flow)
     }
 
-    /// Records which peer a MAC address is behind. If the address has moved, the new location applies at
-    /// once (wire.md 12.8).
+    /// Records which peer a MAC address is behind. If the address has moved, the new location
+    /// applies at once (wire.md 12.8).
     fn learn(&mut self, now: Now, mac: Mac, peer: Option<u32>) {
         let macs = &mut self.rules.macs;
         if macs.len() >= MAX_MACS as usize && !macs.contains_key(&mac) {
@@ -234,15 +234,15 @@ impl OvsFlowTable {
     }
 
     pub(super) fn set_short_id(&mut self, id: u32) {
-        // Flow keys depend on this host's ID (see `ForwardingRules::widen`), so a new ID invalidates
-        // all flows.
+        // Flow keys depend on this host's ID (see `ForwardingRules::widen`), so a new ID
+        // invalidates all flows.
         if std::mem::replace(&mut self.rules.own_id, id) != id {
             self.clear();
         }
     }
 
-    /// Replaces the forwarding tables. MAC addresses follow their peer to a new short ID, and are deleted
-    /// if their peer is gone.
+    /// Replaces the forwarding tables. MAC addresses follow their peer to a new short ID, and are
+    /// deleted if their peer is gone.
     pub(super) fn set_tables(&mut self, tables: &ForwardingTables) {
         if self.rules.tables == *tables {
             return;

@@ -63,8 +63,8 @@ impl KernelFlows {
         self.start.elapsed()
     }
 
-    /// Writes the flow table's pending changes to the kernel. [`KernelFlows::read_back`] retries any that
-    /// fail.
+    /// Writes the flow table's pending changes to the kernel. [`KernelFlows::read_back`] retries
+    /// any that fail.
     pub(super) fn write(&mut self) -> io::Result<()> {
         let mut result = Ok(());
         for key in std::mem::take(&mut self.flows.changed) {
@@ -82,7 +82,8 @@ impl KernelFlows {
 
             let put = self.client.put_flow(&id, &values, &mask, &actions);
             if put.is_err() {
-                // The update failed, so delete the flow instead of leaving its old actions in effect.
+                // The update failed, so delete the flow instead of leaving its old actions in
+                // effect.
                 let _first_error_counts = self.delete(&id, &[]);
             }
             result = result.and(put);
@@ -128,8 +129,8 @@ impl KernelFlows {
         Ok(ours.len())
     }
 
-    /// Reads all flows from the kernel and collects their counters. Restores missing flows, and deletes
-    /// those that are unused or were added by another program.
+    /// Reads all flows from the kernel and collects their counters. Restores missing flows, and
+    /// deletes those that are unused or were added by another program.
     pub(super) fn read_back(&mut self) -> io::Result<()> {
         self.status.lookups = self.client.check()?;
 

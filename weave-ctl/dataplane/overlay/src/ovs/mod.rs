@@ -77,9 +77,9 @@ fn lock(kernel: &Mutex<KernelFlows>) -> MutexGuard<'_, KernelFlows> {
 }
 
 impl OpenVswitch {
-    /// Creates the controller. `programs` are the BPF programs that check packets, or the reason why this
-    /// host has none. If `adopts` is set, the previous daemon's datapath is kept, and its next hops are
-    /// read from a file in `run_dir`.
+    /// Creates the controller. `programs` are the BPF programs that check packets, or the reason
+    /// why this host has none. If `adopts` is set, the previous daemon's datapath is kept, and its
+    /// next hops are read from a file in `run_dir`.
     ///
     /// # Errors
     /// Fails if sockets cannot be opened.
@@ -263,8 +263,8 @@ impl Backend for OpenVswitch {
     }
 
     fn next_hops(&self) -> Result<BTreeMap<u32, NextHop>> {
-        // Callers remove the encryption of next hops that are no longer listed. A flow that could not be
-        // deleted may still use such a hop, so fail until it is gone.
+        // Callers remove the encryption of next hops that are no longer listed. A flow that could
+        // not be deleted may still use such a hop, so fail until it is gone.
         ensure!(
             !lock(&self.kernel).has_stale_flows,
             "outdated flows of Open vSwitch are not deleted yet"

@@ -19,8 +19,8 @@ use crate::sleeve::{OVS_LEAF_TAG, SPANNING_TREE};
 const TTL: u8 = 64;
 /// Bits of a short ID.
 pub(super) const SHORT_ID_MASK: u32 = 0xfff;
-/// Wildcard destination that matches every address whose first byte has its two lowest bits set. That
-/// covers broadcast and IPv6 multicast, but not the address of the spanning tree protocol.
+/// Wildcard destination that matches every address whose first byte has its two lowest bits set.
+/// That covers broadcast and IPv6 multicast, but not the address of the spanning tree protocol.
 pub(super) const GROUPS: Mac = [3, 0, 0, 0, 0, 0];
 
 /// Outer headers of a received VXLAN packet.
@@ -66,8 +66,8 @@ pub(super) struct OvsFlowKey {
     pub ingress: IngressPort,
     /// Source and destination address; `None` for any.
     pub macs: Option<[Mac; 2]>,
-    /// Type and control information of the first two VLAN tags. They are part of the key because Open
-    /// vSwitch cannot match tagged and untagged frames with one flow.
+    /// Type and control information of the first two VLAN tags. They are part of the key because
+    /// Open vSwitch cannot match tagged and untagged frames with one flow.
     pub tags: [Option<[u16; 2]>; 2],
 }
 
@@ -106,7 +106,8 @@ pub(super) struct FlowDecision {
     pub to_daemon: bool,
     /// VXLAN tunnels that each get a copy.
     pub tunnels: Vec<TunnelOutput>,
-    /// Short IDs for the copy that goes to sleeve, if any. For a flood, `dst` is this host's own ID.
+    /// Short IDs for the copy that goes to sleeve, if any. For a flood, `dst` is this host's own
+    /// ID.
     pub to_sleeve: Option<ShortIdPair>,
 }
 
@@ -194,8 +195,9 @@ fn unicast(
 }
 
 impl ForwardingRules {
-    /// Generalises a frame's key to the key of its flow. This lets one flow relay all frames between two
-    /// peers, and one flow flood all ARP requests and neighbour solicitations of a container.
+    /// Generalises a frame's key to the key of its flow. This lets one flow relay all frames
+    /// between two peers, and one flow flood all ARP requests and neighbour solicitations of a
+    /// container.
     pub(super) fn widen(&self, key: OvsFlowKey) -> OvsFlowKey {
         let macs = match (key.ingress, key.macs) {
             (IngressPort::Vxlan(outer), _) if outer.peers.dst != self.own_id => None,
@@ -213,8 +215,8 @@ impl ForwardingRules {
                 let ttl = if tag & OVS_LEAF_TAG == 0 { TTL } else { 0 };
                 self.deliver(key, u32::from(tag) & SHORT_ID_MASK, ttl, "from_sleeve")
             }
-            // An untagged frame comes from a peer without a short ID. Its MAC address cannot be learnt, so
-            // replies to it are flooded.
+            // An untagged frame comes from a peer without a short ID. Its MAC address cannot be
+            // learnt, so replies to it are flooded.
             (IngressPort::Sleeve, None) => Ok(FlowDecision {
                 to_bridge: true,
                 ..FlowDecision::new("bridge_in")
@@ -311,8 +313,8 @@ impl ForwardingRules {
         Ok(FlowDecision { from, ..decision })
     }
 
-    /// Delivers frames from peer `src` to this host's bridge. Flooded frames are also passed on to other
-    /// peers with `ttl`, unless that is 0.
+    /// Delivers frames from peer `src` to this host's bridge. Flooded frames are also passed on to
+    /// other peers with `ttl`, unless that is 0.
     fn deliver(
         &self,
         key: &OvsFlowKey,

@@ -15,8 +15,8 @@ use super::{OnHeartbeat, lock};
 
 /// Maximum number of upcalls from one socket before the others have their turn.
 const BATCH: usize = 64;
-/// If serving all sockets once takes longer than this, the thread pauses afterwards, just as it does
-/// after a full batch.
+/// If serving all sockets once takes longer than this, the thread pauses afterwards, just as it
+/// does after a full batch.
 const LONG_TURN: Duration = Duration::from_millis(5);
 /// Interval at which the flows are read back while no frames are sent.
 const READ_BACK_INTERVAL: Duration = Duration::from_secs(1);
@@ -79,8 +79,8 @@ impl UpcallReceiver {
                 match self.process_batch(queue) {
                     Ok(()) => is_flooded = true,
                     Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {
-                        // The socket has overflowed. So many misses may mean that flows were deleted, so read
-                        // the flows back as soon as possible.
+                        // The socket has overflowed. So many misses may mean that flows were
+                        // deleted, so read the flows back as soon as possible.
                         lock(&self.kernel).status.overflows += 1;
                         due = earliest;
                     }
@@ -127,8 +127,8 @@ impl UpcallReceiver {
         polled[0].revents == 0
     }
 
-    /// Handles [`BATCH`] upcalls from one socket. Returns the error of [`UpcallSocket::receive`], which
-    /// is `WouldBlock` if fewer were waiting.
+    /// Handles [`BATCH`] upcalls from one socket. Returns the error of [`UpcallSocket::receive`],
+    /// which is `WouldBlock` if fewer were waiting.
     fn process_batch(&mut self, queue: usize) -> io::Result<()> {
         for _ in 0..BATCH {
             let [key, frame] = self.sockets[queue].receive()?;

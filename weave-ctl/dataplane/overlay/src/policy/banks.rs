@@ -1,5 +1,5 @@
-//! Atomic update of the network policy maps, which contain two copies (banks) of ports, addresses and
-//! rules: writes the differences into the bank that is not in use, then switches.
+//! Atomic update of the network policy maps, which contain two copies (banks) of ports, addresses
+//! and rules: writes the differences into the bank that is not in use, then switches.
 //!
 //! States: bank 0 or bank 1 is *in use*, as the lowest bit of the generation says; the other is
 //! *spare*.
@@ -53,8 +53,8 @@ impl PolicyBanks {
         Ok(banks)
     }
 
-    /// Reads all maps back, and repairs the map of ports. Returns whether any map differed from what was
-    /// written.
+    /// Reads all maps back, and repairs the map of ports. Returns whether any map differed from
+    /// what was written.
     pub(super) fn reread(&mut self) -> Result<bool, MapsError> {
         let found = self.map.get(&0, 0).map_err(failed(pins::SETTINGS))?;
         let has_other_settings = std::mem::replace(&mut self.settings, found) != found;
@@ -64,8 +64,8 @@ impl PolicyBanks {
             | self.rules.reread()?)
     }
 
-    /// Returns the rule sets that apply to a port now. Returns `None` if the port is unknown and unknown
-    /// ports are blocked.
+    /// Returns the rule sets that apply to a port now. Returns `None` if the port is unknown and
+    /// unknown ports are blocked.
     pub(super) fn rule_sets(&self, ifindex: u32) -> Option<[u32; 2]> {
         let bank = self.settings.generation & 1;
         let rules = self.ports.written().get(&PortKey { bank, ifindex });

@@ -38,8 +38,8 @@ impl DenialCounters {
         })
     }
 
-    /// Creates counters for these rules in advance, so that the BPF programs only have to increment them.
-    /// Removes the counters of all other rules.
+    /// Creates counters for these rules in advance, so that the BPF programs only have to increment
+    /// them. Removes the counters of all other rules.
     pub(super) fn set_rules(&mut self, numbers: impl Iterator<Item = u32>) -> anyhow::Result<()> {
         let fixed = [0, Verdict::CLOSED.rule, Verdict::SPOOFED.rule];
         let wanted: BTreeSet<_> = fixed

@@ -21,8 +21,8 @@ pub struct FlowTables {
     sets: LpmTrie<MapData, FlowSetKey, FlowSet>,
     map: Array<MapData, HostSettings>,
     host: HostSettings,
-    /// Whether the tables were empty when they were opened, and existing connections have not been added
-    /// yet.
+    /// Whether the tables were empty when they were opened, and existing connections have not been
+    /// added yet.
     pub(super) is_new: bool,
 }
 
@@ -53,7 +53,8 @@ impl FlowTables {
         Ok(flows)
     }
 
-    /// Sets the MAC address of the bridge, by which the BPF programs recognise frames for this host.
+    /// Sets the MAC address of the bridge, by which the BPF programs recognise frames for this
+    /// host.
     ///
     /// # Errors
     /// Fails if the kernel refuses.

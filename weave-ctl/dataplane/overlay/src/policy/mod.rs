@@ -1,7 +1,7 @@
 //! Enforcement of network policy in the kernel: its maps, and its filters at the containers' ports.
 //!
-//! The fast path reads the same maps, but policy and fast path each work without the other. Maps and
-//! filters outlive the daemon.
+//! The fast path reads the same maps, but policy and fast path each work without the other. Maps
+//! and filters outlive the daemon.
 //!
 //! `Enforcer` loads the programs, commits compiled rules to the maps atomically, and attaches the
 //! filters. It also gives access to the counters of denials, the tracked connections and the names
@@ -98,8 +98,8 @@ impl Enforcer {
         })
     }
 
-    /// Replaces all rules atomically. After an error the earlier rules still apply. `flags` are the flags
-    /// of [`weave_common::policy::Settings`].
+    /// Replaces all rules atomically. After an error the earlier rules still apply. `flags` are the
+    /// flags of [`weave_common::policy::Settings`].
     ///
     /// # Errors
     /// If the rules do not fit into the BPF maps, or the kernel refuses an update.
@@ -136,9 +136,9 @@ impl Enforcer {
         Ok(self.banks.set_addresses(changes)?)
     }
 
-    /// Returns the ports that are about to get rules from `tables`, and whose existing TCP connections
-    /// the BPF programs may not have tracked. To keep those connections working, pass them to
-    /// [`Self::track`], and for secondary ports also to [`Self::track_opened`].
+    /// Returns the ports that are about to get rules from `tables`, and whose existing TCP
+    /// connections the BPF programs may not have tracked. To keep those connections working, pass
+    /// them to [`Self::track`], and for secondary ports also to [`Self::track_opened`].
     #[must_use]
     pub fn untracked(&self, tables: &PolicyTables) -> Vec<u32> {
         let untracked = tables.ports.iter().filter(|(ifindex, new)| {
@@ -231,8 +231,9 @@ impl Enforcer {
             .filter_map(|(ifindex, port)| Some((*ifindex, port.source?)));
         self.sources.replace(&sources.collect())?;
 
-        // When the verdict on a frame is deferred until after NAT, the sending port is looked up in this
-        // map. List every port, even one without rules, so that the lookup cannot fail after a change.
+        // When the verdict on a frame is deferred until after NAT, the sending port is looked up in
+        // this map. List every port, even one without rules, so that the lookup cannot fail after a
+        // change.
         let senders = ports
             .iter()
             .filter(|(ifindex, _)| **ifindex <= mark::MAX_SENDER)

@@ -1,8 +1,9 @@
 //! Names that containers have resolved, and the verdicts that follow from them (control.md 6.10).
 //!
-//! `NameMaps` writes two BPF maps, one with the names and one with the verdicts, and limits each port
-//! to a share of both. The verdicts are derived from the names and the rules, so they are rewritten
-//! whenever the rules change. Only the daemon removes entries, so nothing expires while it is down.
+//! `NameMaps` writes two BPF maps, one with the names and one with the verdicts, and limits each
+//! port to a share of both. The verdicts are derived from the names and the rules, so they are
+//! rewritten whenever the rules change. Only the daemon removes entries, so nothing expires while
+//! it is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -30,7 +31,8 @@ use crate::fastdp::table::MirroredTrie;
 const GRACE_S: u32 = 120;
 /// Upper limit for the TTL of an answer, in seconds.
 const MAX_TTL_S: u64 = 24 * 3600;
-/// Number of entries at which a port needs [`NameMaps::sweep`]. This leaves room for the next answer.
+/// Number of entries at which a port needs [`NameMaps::sweep`]. This leaves room for the next
+/// answer.
 const ALMOST_FULL: usize = MAX_NAMES_PER_PORT * 3 / 4;
 /// Number of entries to which [`NameMaps::sweep`] reduces a port that is almost full.
 const HALF_FULL: usize = MAX_NAMES_PER_PORT / 2;
@@ -261,8 +263,8 @@ impl NameMaps {
         verdicts
     }
 
-    /// Replaces the verdicts of one address. New verdicts are written before stale ones are removed, so
-    /// that no allowed packet is dropped in between.
+    /// Replaces the verdicts of one address. New verdicts are written before stale ones are
+    /// removed, so that no allowed packet is dropped in between.
     fn write(
         &mut self,
         rules: &RuleSet<'_>,
@@ -296,8 +298,8 @@ impl NameMaps {
         let mut addresses = BTreeMap::<u32, BTreeSet<IpAddr>>::new();
         for ((key, bits), entry) in self.names.written().clone() {
             let owner = world.owner(ip_of(&key));
-            // An owner of 0 means that the name was resolved before the container at this address was
-            // known. Keep the entry, and fill in the owner now.
+            // An owner of 0 means that the name was resolved before the container at this address
+            // was known. Keep the entry, and fill in the owner now.
             let is_current = world.ports.contains_key(&key.ifindex)
                 && [0, owner].contains(&entry.owner)
                 && world.accepts_at(key.ifindex, &resolution(&key, &entry));
@@ -342,9 +344,9 @@ impl NameMaps {
         self.names.replace(BTreeMap::new(), |_| true)
     }
 
-    /// Removes the expired addresses of a port, unless they are in use or belong to the latest answer for
-    /// their name (nginx and others resolve a name only once). If the port is almost full, also removes
-    /// the addresses that were resolved longest ago, unused ones first.
+    /// Removes the expired addresses of a port, unless they are in use or belong to the latest
+    /// answer for their name (nginx and others resolve a name only once). If the port is almost
+    /// full, also removes the addresses that were resolved longest ago, unused ones first.
     ///
     /// # Errors
     /// If the kernel refuses an update.

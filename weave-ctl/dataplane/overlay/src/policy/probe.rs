@@ -1,5 +1,5 @@
-//! Test frames for `BPF_PROG_TEST_RUN`. `weave policy check` runs them through the loaded programs to
-//! get the kernel's own verdict.
+//! Test frames for `BPF_PROG_TEST_RUN`. `weave policy check` runs them through the loaded programs
+//! to get the kernel's own verdict.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -41,7 +41,8 @@ impl From<&ConnectionProbe> for TestFrame {
 }
 
 impl TestFrame {
-    /// Runs the frame through `program`. An all-zero destination MAC address is replaced by `host_mac`.
+    /// Runs the frame through `program`. An all-zero destination MAC address is replaced by
+    /// `host_mac`.
     pub(super) fn run(
         &self,
         program: &SchedClassifier,

@@ -1,6 +1,6 @@
 //! Address checks for sleeve. In a cluster with host keys, each host may only use the IP addresses
-//! that it owns or has been granted. `AddressChecker` applies these rules ([`weave_common::allowed`])
-//! to the frames that no BPF program checks (wire.md 13.11).
+//! that it owns or has been granted. `AddressChecker` applies these rules
+//! ([`weave_common::allowed`]) to the frames that no BPF program checks (wire.md 13.11).
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -110,8 +110,8 @@ pub(crate) struct AddressChecker<'a> {
 }
 
 impl AddressChecker<'_> {
-    /// Checks the source address of a frame from the peer `src`. Returns how far the frame can be trusted
-    /// for MAC learning, or `None` if it must be dropped.
+    /// Checks the source address of a frame from the peer `src`. Returns how far the frame can be
+    /// trusted for MAC learning, or `None` if it must be dropped.
     pub(crate) fn admit(
         &self,
         packet: &Packet,
@@ -148,8 +148,8 @@ impl AddressChecker<'_> {
         } else if route != FrameRoute::To(own_name)
             && packet.admit(self, own_name, false) == Admission::Refused
         {
-            // The receiver will drop this frame. Send it anyway, but record the problem here, so that
-            // this host's operator sees it too.
+            // The receiver will drop this frame. Send it anyway, but record the problem here, so
+            // that this host's operator sees it too.
             self.context.counters.sent_unallowed.count();
             self.record_refusal(own_name, packet.claimed());
         }

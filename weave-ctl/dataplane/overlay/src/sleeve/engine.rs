@@ -95,7 +95,8 @@ pub struct SleeveEngine {
     context: ThreadContext,
     /// Receiver for the packets of all TCP streams, which runs in the thread of its caller.
     from_streams: Mutex<Option<IncomingHalf>>,
-    /// Sends the frames that were queued for a path to open. It runs in the thread that sets the tables.
+    /// Sends the frames that were queued for a path to open. It runs in the thread that sets the
+    /// tables.
     held_sender: Mutex<Option<FrameSender>>,
     thread_counters: Vec<Arc<ThreadCounters>>,
     /// Sum of the counters of threads that have ended.
@@ -297,14 +298,15 @@ impl SleeveEngine {
         Ok(())
     }
 
-    /// Registers a callback that sees each received datagram before sleeve does. It returns true if it
-    /// has consumed the datagram, and must not block. Only the first call has an effect.
+    /// Registers a callback that sees each received datagram before sleeve does. It returns true if
+    /// it has consumed the datagram, and must not block. Only the first call has an effect.
     pub fn divert(&self, divert: impl Fn(SocketAddr, &[u8]) -> bool + Send + Sync + 'static) {
         let _ = self.context.divert.set(Box::new(divert));
     }
 
-    /// Registers a callback that is told when frames are sent to a peer whose path is only opened on
-    /// demand ([`SleeveTables::on_demand`]). It must not block. Only the first call has an effect.
+    /// Registers a callback that is told when frames are sent to a peer whose path is only opened
+    /// on demand ([`SleeveTables::on_demand`]). It must not block. Only the first call has an
+    /// effect.
     pub fn on_demand(&self, report: impl Fn(PeerName) + Send + Sync + 'static) {
         let _ = self.context.on_demand.set(Box::new(report));
     }
@@ -327,8 +329,8 @@ impl SleeveEngine {
         self.ifindex
     }
 
-    /// Makes the kernel decrypt ESP packets that arrive at sleeve's port on the address `local`. This
-    /// keeps working while the daemon restarts.
+    /// Makes the kernel decrypt ESP packets that arrive at sleeve's port on the address `local`.
+    /// This keeps working while the daemon restarts.
     ///
     /// # Errors
     ///
@@ -360,8 +362,8 @@ impl SleeveEngine {
         })
     }
 
-    /// Adds a session, which takes over from any earlier one. From now on it receives the packets that
-    /// carry its session ID, or its peer's name if they have no session ID (wire.md 6.5).
+    /// Adds a session, which takes over from any earlier one. From now on it receives the packets
+    /// that carry its session ID, or its peer's name if they have no session ID (wire.md 6.5).
     pub fn add(&self, connection: SleeveConnection, state: PathState) {
         let peer = self.peer(connection.remote);
         self.published
@@ -487,15 +489,15 @@ impl SleeveEngine {
         }
     }
 
-    /// Returns the state that all sessions with a peer share. Future sessions reuse it for as long as the
-    /// caller keeps the `Arc`.
+    /// Returns the state that all sessions with a peer share. Future sessions reuse it for as long
+    /// as the caller keeps the `Arc`.
     #[must_use]
     pub fn peer(&self, name: PeerName) -> Arc<SleevePeer> {
         self.peers.get_or_add(name)
     }
 
-    /// Returns the frame counters from which the traffic sampler measures each peer. Only one sampler may
-    /// use them.
+    /// Returns the frame counters from which the traffic sampler measures each peer. Only one
+    /// sampler may use them.
     #[must_use]
     pub fn meter(&self) -> Box<dyn TrafficMeter> {
         Box::new(Arc::clone(&self.peers.tallies))

@@ -105,9 +105,9 @@ fn bind(sleeve: &FamilySocket, count: u32) -> io::Result<RawSocket> {
     sockopt::set_freebind(&socket)?;
     sockopt::set(&socket, libc::SOL_UDP, UDP_ENCAP, UDP_ENCAP_ESPINUDP)?;
 
-    // Do not enable `UDP_GRO`, because GRO ignores the filter and would hand sleeve's packets to ESP
-    // (docs/reference/encryption.md). Attach the filter before binding, so that the new socket never
-    // gets one of sleeve's packets.
+    // Do not enable `UDP_GRO`, because GRO ignores the filter and would hand sleeve's packets to
+    // ESP (docs/reference/encryption.md). Attach the filter before binding, so that the new socket
+    // never gets one of sleeve's packets.
     attach_filter(sleeve, count)?;
     socket.bind(&address.into())?;
     Ok(socket)

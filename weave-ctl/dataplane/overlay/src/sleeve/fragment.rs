@@ -1,8 +1,8 @@
 //! Fragmentation of containers' packets, for paths on which the underlay's fragments do not arrive
 //! (wire.md 6.8).
 //!
-//! `kind` classifies a frame, and `split` divides its IPv4 or IPv6 packet into IP fragments that each
-//! fit the path. The receiving container reassembles them.
+//! `kind` classifies a frame, and `split` divides its IPv4 or IPv6 packet into IP fragments that
+//! each fit the path. The receiving container reassembles them.
 
 use super::checksum;
 use super::packet::ETH_LEN;
@@ -114,8 +114,8 @@ fn ipv6(
     let length = u16::from_be_bytes(*frame.get(ETH_LEN + 4..)?.first_chunk()?);
     let frame = frame.get(..EXTENSIONS + usize::from(length))?;
 
-    // Skip the options and routing headers, which every fragment has to repeat. `next` is the offset
-    // of the "next header" field that describes what follows them.
+    // Skip the options and routing headers, which every fragment has to repeat. `next` is the
+    // offset of the "next header" field that describes what follows them.
     let mut next = ETH_LEN + 6;
     let mut end = EXTENSIONS;
     while matches!(frame.get(next)?, 0 | 43 | 60) {

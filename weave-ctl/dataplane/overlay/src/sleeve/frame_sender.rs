@@ -30,8 +30,8 @@ pub(crate) enum DeliveryKind {
     Flood,
     /// The next hop is on the route to the frames' destination.
     Unicast,
-    /// The frames announce an address. They do not count as traffic, so they do not keep an idle path
-    /// open.
+    /// The frames announce an address. They do not count as traffic, so they do not keep an idle
+    /// path open.
     Announcement,
 }
 
@@ -97,8 +97,8 @@ fn resolve_sleeve<'a>(
         .sum();
     let is_traffic = match delivery {
         DeliveryKind::Unicast => true,
-        // Do not count floods over a relay as traffic. Every host floods now and then, and that would
-        // make all relayed pairs of hosts start hole punching.
+        // Do not count floods over a relay as traffic. Every host floods now and then, and that
+        // would make all relayed pairs of hosts start hole punching.
         DeliveryKind::Flood => connection.state.transport != SleeveTransport::Relay,
         DeliveryKind::Announcement => false,
     };
@@ -196,8 +196,9 @@ impl FrameSender {
             }
         }
 
-        // `set_tables` publishes new tables before it sends the queued frames, so check the latest tables
-        // under the lock. Otherwise this frame could be left waiting for a path that is already open.
+        // `set_tables` publishes new tables before it sends the queued frames, so check the latest
+        // tables under the lock. Otherwise this frame could be left waiting for a path that is
+        // already open.
         let snapshot = reader.latest();
         if snapshot.tables.unicast.contains_key(&peers.dst) {
             drop(held);
@@ -255,8 +256,8 @@ impl FrameSender {
         }
 
         let group = multicast::group(frames.head()).map(ip_addr);
-        // Only filter floods by the neighbour's scope if there is no shared spanning tree. On such a
-        // tree the neighbour passes floods on, so it needs all of them.
+        // Only filter floods by the neighbour's scope if there is no shared spanning tree. On such
+        // a tree the neighbour passes floods on, so it needs all of them.
         let scopes = if snapshot.tables.shares_tree {
             None
         } else {

@@ -45,8 +45,8 @@ fn ipv4(frame: &[u8], mtu: u16) -> Option<Vec<u8>> {
     let src = Ipv4Addr::from_octets(*header.get(12..)?.first_chunk()?);
     let dst = Ipv4Addr::from_octets(*header.get(16..)?.first_chunk()?);
 
-    // Never answer an ICMP error: destination unreachable, source quench, redirect, time exceeded or
-    // parameter problem.
+    // Never answer an ICMP error: destination unreachable, source quench, redirect, time exceeded
+    // or parameter problem.
     let is_icmp_error =
         header[9] == 1 && matches!(packet.payload.first(), None | Some(3 | 4 | 5 | 11 | 12));
     let is_later_fragment = packet.fragment & 0x1fff != 0;

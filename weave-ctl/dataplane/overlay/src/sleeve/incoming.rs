@@ -112,8 +112,8 @@ impl IncomingHalf {
         }
     }
 
-    /// Receives and processes one batch. A receive error is ignored, because it only reports the failure
-    /// of a packet that was sent earlier.
+    /// Receives and processes one batch. A receive error is ignored, because it only reports the
+    /// failure of a packet that was sent earlier.
     pub(crate) fn process_batch(&mut self, socket: &FamilySocket, buffer: &mut [u8]) {
         let mut meta = [RecvMeta::default(); MAX_MESSAGES];
         let mut chunks = buffer.chunks_exact_mut(MESSAGE_BUFFER_LEN);
@@ -179,7 +179,8 @@ impl IncomingHalf {
         self.sender.flush();
     }
 
-    /// Authenticates and decrypts the packet at `range` of `buffer`, and handles each of its records.
+    /// Authenticates and decrypts the packet at `range` of `buffer`, and handles each of its
+    /// records.
     fn on_packet(
         &mut self,
         snapshot: &SleeveSnapshot,
@@ -258,8 +259,8 @@ impl IncomingHalf {
         self.batch.connection = Some(connection);
     }
 
-    /// Returns the connection whose packets begin with `name`. If that is the connection of the previous
-    /// packet, it is taken out of the batch's cache instead of being looked up.
+    /// Returns the connection whose packets begin with `name`. If that is the connection of the
+    /// previous packet, it is taken out of the batch's cache instead of being looked up.
     fn take_connection(
         &mut self,
         snapshot: &SleeveSnapshot,
@@ -282,8 +283,8 @@ impl IncomingHalf {
         }
     }
 
-    /// Handles one record of a packet. `trusted` is false for an unencrypted packet that has not come
-    /// from the neighbour's address.
+    /// Handles one record of a packet. `trusted` is false for an unencrypted packet that has not
+    /// come from the neighbour's address.
     fn on_record(
         &mut self,
         snapshot: &SleeveSnapshot,
@@ -359,9 +360,9 @@ impl IncomingHalf {
         }
     }
 
-    /// Returns the VLAN tag that identifies the source peer `src` on the TAP. If `connection` is not on
-    /// that peer's broadcast tree, the tag gets the leaf flag, which tells the fast path to deliver a
-    /// broadcast locally without relaying it.
+    /// Returns the VLAN tag that identifies the source peer `src` on the TAP. If `connection` is
+    /// not on that peer's broadcast tree, the tag gets the leaf flag, which tells the fast path to
+    /// deliver a broadcast locally without relaying it.
     fn source_tag(
         &self,
         snapshot: &SleeveSnapshot,
@@ -459,8 +460,8 @@ impl IncomingHalf {
             (SpecialFrame::Heartbeat { conn_uid }, SleeveRoute::Udp(from)) => {
                 PathEvent::Heartbeat { conn_uid, from }
             }
-            // Only probes and heartbeats contain a secret that proves their sender, so only they are
-            // accepted from a new address.
+            // Only probes and heartbeats contain a secret that proves their sender, so only they
+            // are accepted from a new address.
             _ if !trusted => return context.counters.drop_wrong_source.count(),
             (SpecialFrame::FragmentationTest, SleeveRoute::Udp(_)) => PathEvent::FragmentationTest,
             (SpecialFrame::MtuTest { mtu }, SleeveRoute::Udp(_)) => PathEvent::MtuTest { mtu },
@@ -626,9 +627,9 @@ impl IncomingHalf {
         is_local
     }
 
-    /// Finds the right container for a packet whose destination MAC address is not on this host, which
-    /// happens if the sender's neighbour cache is stale or poisoned. Returns the MAC address of the local
-    /// container that has the packet's destination IP address.
+    /// Finds the right container for a packet whose destination MAC address is not on this host,
+    /// which happens if the sender's neighbour cache is stale or poisoned. Returns the MAC address
+    /// of the local container that has the packet's destination IP address.
     fn corrected_mac(
         &mut self,
         snapshot: &SleeveSnapshot,
@@ -643,8 +644,8 @@ impl IncomingHalf {
         new_dst.copied().filter(|new_dst| *new_dst != dst_mac)
     }
 
-    /// Writes a frame from the peer `src` to the TAP. `new_dst`, if given, replaces its destination MAC
-    /// address.
+    /// Writes a frame from the peer `src` to the TAP. `new_dst`, if given, replaces its destination
+    /// MAC address.
     fn inject(
         &mut self,
         snapshot: &SleeveSnapshot,

@@ -223,8 +223,8 @@ impl SleeveMacTable {
         }
     }
 
-    /// Locks the shard of an address for reading. A poisoned lock is ignored, because no operation leaves
-    /// a map in an inconsistent state.
+    /// Locks the shard of an address for reading. A poisoned lock is ignored, because no operation
+    /// leaves a map in an inconsistent state.
     fn read(&self, mac: Mac) -> RwLockReadGuard<'_, Shard> {
         self.shard(mac)
             .read()

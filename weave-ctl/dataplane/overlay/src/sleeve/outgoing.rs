@@ -43,7 +43,8 @@ pub(crate) struct OutgoingHalf {
     reader: SnapshotReader,
     macs: Arc<SleeveMacTable>,
     swept: Now,
-    /// Each container's usage in the current fairness round; `None` while the TAP's queue has no backlog.
+    /// Each container's usage in the current fairness round; `None` while the TAP's queue has no
+    /// backlog.
     round: Option<FairnessRound>,
 }
 
@@ -137,8 +138,8 @@ impl OutgoingHalf {
         };
 
         let (_, src_mac) = macs(frames.head()).unwrap_or_default();
-        // Probes and fragments are marked by a zero source address, so a container must not use that.
-        // A multicast source address is invalid too.
+        // Probes and fragments are marked by a zero source address, so a container must not use
+        // that. A multicast source address is invalid too.
         if src_mac == [0; 6] || src_mac[0] & 1 != 0 {
             return context.counters.drop_bad_source_mac.count();
         }
@@ -189,8 +190,8 @@ impl OutgoingHalf {
         }
     }
 
-    /// Sends frames from this host to the peer `by_mac`, or floods them if that is `None`. In a cluster
-    /// with host keys, the owner of the destination IP address takes precedence.
+    /// Sends frames from this host to the peer `by_mac`, or floods them if that is `None`. In a
+    /// cluster with host keys, the owner of the destination IP address takes precedence.
     fn send_checked(
         &mut self,
         snapshot: &SleeveSnapshot,
@@ -289,8 +290,8 @@ pub(crate) fn macs(frame: &[u8]) -> Option<([u8; 6], [u8; 6])> {
     Some((*dst, *rest.first_chunk()?))
 }
 
-/// Replaces the two VLAN tags in which Open vSwitch names the peers with a `SleevePrefix`, which has
-/// the same length.
+/// Replaces the two VLAN tags in which Open vSwitch names the peers with a `SleevePrefix`, which
+/// has the same length.
 fn tags_to_prefix(data: &mut [u8]) -> Option<SleevePrefix> {
     let head = data.first_chunk_mut::<{ 12 + PREFIX_LEN }>()?;
     let [.., 0x81, 0, dst_high, dst_low, 0x81, 0, src_high, src_low] = *head else {

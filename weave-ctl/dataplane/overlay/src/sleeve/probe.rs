@@ -1,7 +1,7 @@
 //! Probes, with which weave peers test each path between them (wire.md 14.7).
 //!
-//! `encode` and `decode` convert a probe to and from its frame. `ProbePacket` sends it over UDP, over
-//! the peer's TCP stream, or through a relay.
+//! `encode` and `decode` convert a probe to and from its frame. `ProbePacket` sends it over UDP,
+//! over the peer's TCP stream, or through a relay.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -112,8 +112,9 @@ impl<'a> ProbePacket<'a> {
             return Err(io::ErrorKind::Unsupported.into());
         }
 
-        // Number probes in the sequence for packets without DF, which weave peers rarely send. In the
-        // other sequence, frames on a fast route would push a slow probe out of the replay window.
+        // Number probes in the sequence for packets without DF, which weave peers rarely send. In
+        // the other sequence, frames on a fast route would push a slow probe out of the replay
+        // window.
         let bytes =
             connection.special_packet(context.own_name, SpecialFrame::Probe(probe), Df::Clear)?;
         if bytes.len() > usize::from(packet::MAX_PAYLOAD) {

@@ -12,13 +12,14 @@ use weave_types::name::PeerName;
 use super::macs::Mac;
 use super::outgoing::macs;
 
-/// Time after which a waiting frame is dropped. By then its sender has retransmitted it or given up.
+/// Time after which a waiting frame is dropped. By then its sender has retransmitted it or given
+/// up.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of one container's frames for one peer, in bytes: about a socket's default send
 /// buffer.
 const MAX_PEER_BYTES: usize = 256 << 10;
-/// Maximum size of all frames, in bytes. A container may only queue another frame while it uses less
-/// than what is still free.
+/// Maximum size of all frames, in bytes. A container may only queue another frame while it uses
+/// less than what is still free.
 const MAX_BYTES: usize = 8 << 20;
 /// Number of bytes added to each frame's length, to account for bookkeeping.
 const FRAME_OVERHEAD: usize = 64;
@@ -85,8 +86,8 @@ pub(crate) struct QueuedFrames {
 }
 
 impl QueuedFrames {
-    /// Records that a frame needs the path to `dst`. Returns whether the daemon should be asked to open
-    /// it, which happens at most once per `REPORT_INTERVAL`.
+    /// Records that a frame needs the path to `dst`. Returns whether the daemon should be asked to
+    /// open it, which happens at most once per `REPORT_INTERVAL`.
     pub(crate) fn count_demand(&mut self, now: Now, dst: PeerName) -> bool {
         let queue = self.queues.entry(dst).or_default();
         if now < queue.report_at {
@@ -136,8 +137,8 @@ impl QueuedFrames {
         count
     }
 
-    /// Removes the frames of all peers that now have a path, and returns them in order, each with its
-    /// peer.
+    /// Removes the frames of all peers that now have a path, and returns them in order, each with
+    /// its peer.
     pub(crate) fn take(
         &mut self,
         has_path: impl Fn(PeerName) -> bool,

@@ -125,7 +125,8 @@ impl Reassembler {
             .and_then(|at| self.0.remove(at));
         let mut packet = earlier.map(|(.., packet)| packet).unwrap_or_default();
 
-        // IDs are reused, so a first fragment discards what is left of an earlier packet with this ID.
+        // IDs are reused, so a first fragment discards what is left of an earlier packet with this
+        // ID.
         if fragment.offset == 0 {
             packet.clear();
         }

@@ -150,7 +150,8 @@ impl Opener {
 
 /// Number of packet numbers remembered below the highest one. Weave Net 2 remembers a million or
 /// more, but the sender cannot notice the difference (wire.md 12.23). At a million packets per
-/// second, this tolerates 16 ms of reordering, and covers all packets in the worker threads' queues.
+/// second, this tolerates 16 ms of reordering, and covers all packets in the worker threads'
+/// queues.
 const WINDOW: u64 = 16384;
 
 /// Accepted packet numbers: one bit for each of the last [`WINDOW`] numbers, in a ring.
@@ -184,8 +185,8 @@ impl ReplayWindow {
         true
     }
 
-    /// Clears the bits for the numbers from `next` to `next + skipped`, because their places in the ring
-    /// still describe older numbers.
+    /// Clears the bits for the numbers from `next` to `next + skipped`, because their places in the
+    /// ring still describe older numbers.
     fn forget(&mut self, skipped: u64) {
         if skipped >= WINDOW {
             return self.seen.fill(0);

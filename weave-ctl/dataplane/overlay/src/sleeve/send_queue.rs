@@ -54,8 +54,9 @@ pub(crate) struct SendQueue {
     builders: Vec<PacketBuilder>,
     spare: Vec<Vec<u8>>,
     vxlan: super::vxlan::VxlanOut,
-    /// Set while `whole` contains a packet that still has to be fragmented, with the two connections of
-    /// [`ResolvedNextHop::Fragments`]. Fragmenting waits until the caller has written the frame.
+    /// Set while `whole` contains a packet that still has to be fragmented, with the two
+    /// connections of [`ResolvedNextHop::Fragments`]. Fragmenting waits until the caller has
+    /// written the frame.
     uncut: Option<(Arc<WorkerConnection>, Arc<WorkerConnection>)>,
     whole: Vec<u8>,
 }
@@ -196,8 +197,8 @@ impl SendQueue {
         self.push_fragments(next, PeerPair { src, dst }, fragment, packet);
     }
 
-    /// Queues `data` as fragments, starting at the offset in `fragment`. The fragments are sized to fill
-    /// whole packets, so that one system call can send many of them.
+    /// Queues `data` as fragments, starting at the offset in `fragment`. The fragments are sized to
+    /// fill whole packets, so that one system call can send many of them.
     pub(crate) fn push_fragments(
         &mut self,
         next: &Arc<WorkerConnection>,
@@ -561,7 +562,8 @@ fn on_send_error(
 }
 
 /// Checks at most once a second whether the kernel's path MTU has fallen below the packet size in
-/// use, and reports that. ICMP errors do not make sending fail, so they would otherwise go unnoticed.
+/// use, and reports that. ICMP errors do not make sending fail, so they would otherwise go
+/// unnoticed.
 fn watch_path_mtu(context: &ThreadContext, connection: &WorkerConnection) {
     let second = context.now().as_secs();
     let checked = &connection.shared.mtu_checked;

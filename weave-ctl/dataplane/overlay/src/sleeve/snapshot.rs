@@ -127,8 +127,8 @@ impl WorkerConnection {
         self.session_ids.is_some() || self.strict_source
     }
 
-    /// Returns a packet with one special frame. If the connection is encrypted, `sequence` selects which
-    /// of its two sequences of packet numbers is used.
+    /// Returns a packet with one special frame. If the connection is encrypted, `sequence` selects
+    /// which of its two sequences of packet numbers is used.
     pub(crate) fn special_packet(
         &self,
         own_name: PeerName,
@@ -181,8 +181,8 @@ impl WorkerConnection {
 pub(crate) struct SleeveSnapshot {
     /// All sessions.
     pub(crate) connections: BTreeMap<SessionId, Arc<WorkerConnection>>,
-    /// The newest connection for each peer name or session ID. It receives the packets that begin with
-    /// that identifier.
+    /// The newest connection for each peer name or session ID. It receives the packets that begin
+    /// with that identifier.
     pub(crate) by_peer: BTreeMap<PeerName, Arc<WorkerConnection>>,
     /// Forwarding tables.
     pub(crate) tables: Arc<SleeveTables>,
@@ -198,8 +198,8 @@ impl SleeveSnapshot {
     /// Returns the connection to the neighbour that gets the fragments for a peer.
     pub(crate) fn relay(&self, peer: PeerName) -> Option<&Arc<WorkerConnection>> {
         let next = self.connections.get(self.tables.relays.get(&peer)?)?;
-        // The tables may be older than the session's state, so check that the relay has not become a
-        // relayed peer itself.
+        // The tables may be older than the session's state, so check that the relay has not become
+        // a relayed peer itself.
         (next.state.transport != SleeveTransport::Relay).then_some(next)
     }
 

@@ -26,8 +26,8 @@ use weave_sockets::{SocketClaim, SocketKey};
 pub(crate) const MAX_SEGMENTS: usize = 64;
 /// Maximum number of messages in one system call.
 pub(crate) const MAX_MESSAGES: usize = 32;
-/// Size of each socket's send and receive buffer, in bytes. That is enough for a few milliseconds at
-/// 10 Gb/s.
+/// Size of each socket's send and receive buffer, in bytes. That is enough for a few milliseconds
+/// at 10 Gb/s.
 const SOCKET_BUFFER_SIZE: usize = 4 << 20;
 
 /// UDP socket for one address family.
@@ -126,8 +126,8 @@ impl DualSocket {
         self.gso.store(false, Ordering::Relaxed);
     }
 
-    /// Sends one packet from the address `local` with the given TTL. The kernel chooses either value if
-    /// it is `None`.
+    /// Sends one packet from the address `local` with the given TTL. The kernel chooses either
+    /// value if it is `None`.
     pub(crate) fn send_with_ttl(
         &self,
         packet: &[u8],
@@ -372,8 +372,9 @@ fn send_many(socket: &RawSocket, messages: &[UdpMessage<'_>]) -> io::Result<usiz
         header.msg_name = address.as_ptr().cast_mut().cast();
         header.msg_namelen = address.len();
 
-        // Skip the control messages that are not needed. A single packet without a traffic class only
-        // needs the source address, which is short enough for the kernel to read without allocating.
+        // Skip the control messages that are not needed. A single packet without a traffic class
+        // only needs the source address, which is short enough for the kernel to read without
+        // allocating.
         let source = std::mem::offset_of!(ControlMessages, source);
         let skipped = match (message.segment, message.class) {
             (Some(_), _) => 0,

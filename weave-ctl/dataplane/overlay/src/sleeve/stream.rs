@@ -51,8 +51,8 @@ impl StreamQueue {
         has_room
     }
 
-    /// Waits for a push, and then replaces the contents of `batch` with all queued packets. The result
-    /// may be empty.
+    /// Waits for a push, and then replaces the contents of `batch` with all queued packets. The
+    /// result may be empty.
     pub async fn take(&self, batch: &mut Vec<u8>) {
         self.filled.notified().await;
         batch.clear();

@@ -33,8 +33,8 @@ impl Tap {
     /// Creates the interface in the current network namespace, brings it up, and opens its queues.
     pub(crate) fn open(name: &str, queues: usize) -> io::Result<Vec<Self>> {
         if !Path::new(DEVICE).exists() {
-            // The device node is often missing in a container that may use the device, so try to create
-            // it. If that fails, `open_queue` reports the error.
+            // The device node is often missing in a container that may use the device, so try to
+            // create it. If that fails, `open_queue` reports the error.
             let _ = fs::create_dir_all("/dev/net");
             let _ = mknod(
                 DEVICE,

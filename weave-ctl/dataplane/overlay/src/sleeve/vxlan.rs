@@ -93,8 +93,8 @@ impl VxlanOut {
             let family = if remote.is_ipv6() { KernelHop::IPV6 } else { 0 };
             let hop = KernelHop {
                 flags: KernelHop::ENCRYPTED | family,
-                // Use a short ID that no neighbour has, so that the BPF program does not count the frame
-                // a second time.
+                // Use a short ID that no neighbour has, so that the BPF program does not count the
+                // frame a second time.
                 via: MAX_PEERS,
                 remote_ip: host_ip(remote.ip()),
                 local_ip: host_ip(local),
@@ -194,8 +194,8 @@ impl VxlanOut {
             return Ok(());
         };
 
-        // All ESP tunnels use this host's own VXLAN port, so one device serves them all. Look its index
-        // up each time, because it changes when the device is recreated.
+        // All ESP tunnels use this host's own VXLAN port, so one device serves them all. Look its
+        // index up each time, because it changes when the device is recreated.
         let ifindex = nix::net::if_::if_nametoindex(vxlan_name(first.hop.port).as_str())?;
         let address = packet_address(ifindex, 0)?;
         let socket = match &mut self.device {

@@ -62,8 +62,8 @@ impl PollBackoff {
 struct Poller {
     backoff: PollBackoff,
     start: Instant,
-    /// Whether polling is used at all. With one core, or a CPU quota of one, it would take time away from
-    /// the process that sends the next packet.
+    /// Whether polling is used at all. With one core, or a CPU quota of one, it would take time
+    /// away from the process that sends the next packet.
     has_several_cores: bool,
 }
 

@@ -43,8 +43,8 @@ impl BpfMeter {
             meter.previous.insert(id, totals);
         }
 
-        // The programs only send a wake-up while the peer's flag is clear, so clear the flags that an
-        // earlier daemon may have left set.
+        // The programs only send a wake-up while the peer's flag is clear, so clear the flags that
+        // an earlier daemon may have left set.
         for id in 0..MAX_PEERS {
             meter.flags.set(id, 0, 0).map_err(failed("TRAFFIC"))?;
         }

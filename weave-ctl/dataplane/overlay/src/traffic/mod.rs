@@ -1,8 +1,8 @@
 //! Samples of the traffic with each peer, from which path selection decides when to probe.
 //!
-//! A source is the set of counters for one peer in one data path. It is *asleep*, and costs nothing,
-//! until a frame is sent to the peer. It is then *awake*, and `TrafficSampler` reads it at each
-//! interval until nothing has been sent for some seconds.
+//! A source is the set of counters for one peer in one data path. It is *asleep*, and costs
+//! nothing, until a frame is sent to the peer. It is then *awake*, and `TrafficSampler` reads it at
+//! each interval until nothing has been sent for some seconds.
 //!
 //! Invariant: a sample only counts frames that were received in its own interval, because they are
 //! taken as proof that the path works now.
@@ -59,8 +59,8 @@ impl Wakeups {
 
 /// State of a source that is awake.
 struct AwakeSource {
-    /// Counts from before the source woke up. The sent frames among them are added to its first sample,
-    /// and the received ones are discarded.
+    /// Counts from before the source woke up. The sent frames among them are added to its first
+    /// sample, and the received ones are discarded.
     earlier: Option<TrafficSample>,
     quiet_intervals: u8,
 }

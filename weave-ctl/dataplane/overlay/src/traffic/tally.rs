@@ -49,7 +49,8 @@ pub(crate) struct Tallies {
 }
 
 impl Tallies {
-    /// Creates the tally of a source. The sampler can read it for as long as the caller keeps the `Arc`.
+    /// Creates the tally of a source. The sampler can read it for as long as the caller keeps the
+    /// `Arc`.
     pub(crate) fn add(&self, source: TrafficSource) -> Arc<Tally> {
         let tally = Arc::new(Tally {
             source,

@@ -21,8 +21,8 @@ pub(crate) struct PortRules {
     nl: Netlink,
     ports: Arc<Mutex<MeshPorts>>,
     installed: Arc<Mutex<InstalledPortRules>>,
-    /// Neighbours that use ESP. Kept outside `ports`, so that they can be set without waiting for the
-    /// firewall.
+    /// Neighbours that use ESP. Kept outside `ports`, so that they can be set without waiting for
+    /// the firewall.
     encrypted: watch::Sender<BTreeSet<SocketAddr>>,
 }
 
@@ -69,9 +69,9 @@ impl PortRules {
         }
     }
 
-    /// Sets the neighbours that use ESP. The returned future installs the rules that drop unencrypted
-    /// VXLAN from them, and resolves to whether the rules are in place. If this is called again in the
-    /// meantime, the future uses the newer set.
+    /// Sets the neighbours that use ESP. The returned future installs the rules that drop
+    /// unencrypted VXLAN from them, and resolves to whether the rules are in place. If this is
+    /// called again in the meantime, the future uses the newer set.
     pub(crate) fn demand_encryption(
         &self,
         neighbours: BTreeSet<SocketAddr>,

@@ -74,8 +74,8 @@ async fn flows(
 /// Local and remote end of a socket.
 type Ends = (SocketAddr, SocketAddr);
 
-/// NAT mappings from connection tracking. Maps a protocol and the two ends that a socket sees to the
-/// ends that the same connection has on the other side of the NAT.
+/// NAT mappings from connection tracking. Maps a protocol and the two ends that a socket sees to
+/// the ends that the same connection has on the other side of the NAT.
 struct Translations(BTreeMap<(u8, Ends), Ends>);
 
 impl Translations {
@@ -103,8 +103,8 @@ impl Translations {
 /// egress rules do not block the replies. At a secondary port, also adds the connections that they
 /// have opened, because NAT may hide those sockets.
 ///
-/// `host` is a namespace whose connection tracking sees all connections, including those of a pod in
-/// a virtual machine.
+/// `host` is a namespace whose connection tracking sees all connections, including those of a pod
+/// in a virtual machine.
 pub(super) async fn track_existing(
     containers: &[PolicedContainer<'_>],
     host: Option<&Netns>,
@@ -156,8 +156,8 @@ pub(super) async fn track_existing(
 }
 
 /// Ends the connections that the old policy allowed and the new one denies. Their packets could
-/// otherwise pass as replies. `host` is the namespace that may apply NAT to them, and `worlds` are the
-/// old and the new policy.
+/// otherwise pass as replies. `host` is the namespace that may apply NAT to them, and `worlds` are
+/// the old and the new policy.
 pub(super) async fn end_forbidden(
     containers: &[PolicedContainer<'_>],
     host: Option<&Netns>,
@@ -175,8 +175,8 @@ pub(super) async fn end_forbidden(
             .end_forbidden(enforcer, worlds, &translations)
             .await;
 
-        // UDP replies from a Service pass as long as connection tracking has the flow, even without a
-        // connected socket. So collect the forbidden flows, to delete them below.
+        // UDP replies from a Service pass as long as connection tracking has the flow, even without
+        // a connected socket. So collect the forbidden flows, to delete them below.
         let denies = denies(worlds[1], &enforcer.names, container.ifindex);
         for (&(protocol, ends), &(_, remote)) in &translations.0 {
             if protocol == UDP
@@ -203,9 +203,9 @@ pub(super) async fn end_forbidden(
 }
 
 impl PolicedContainer<'_> {
-    /// Returns the container's connections to other endpoints, with the addresses that its port sees.
-    /// Those can differ from the socket's, as a sidecar proxy sits behind NAT inside the container. Fails
-    /// if the container has more than `limit` sockets and tracked flows.
+    /// Returns the container's connections to other endpoints, with the addresses that its port
+    /// sees. Those can differ from the socket's, as a sidecar proxy sits behind NAT inside the
+    /// container. Fails if the container has more than `limit` sockets and tracked flows.
     pub(super) async fn connections(&self, limit: usize) -> std::io::Result<Vec<SocketConnection>> {
         let listed = self.ns.run(move || {
             if connections::count() > limit {
@@ -249,8 +249,8 @@ impl PolicedContainer<'_> {
             block_in_place(|| {
                 let [was_denied, is_denied] =
                     worlds.map(|world| denies(world, &enforcer.names, self.ifindex));
-                // Keep only the newly denied connections. One that exists although the old rules denied it
-                // must have been opened from the other end, so leave it alone.
+                // Keep only the newly denied connections. One that exists although the old rules
+                // denied it must have been opened from the other end, so leave it alone.
                 all.retain(move |connection| {
                     let accepted_at = connection.is_accepted.then_some(connection.local.port());
                     let (_, remote) = host.apply(connection);

@@ -1,7 +1,7 @@
 //! Denied packets in the log, in `weave policy watch`, and in the report (control.md 6.8).
 //!
-//! The BPF programs count denied packets and sample some of them. This module turns the samples into
-//! readable lines, keeps the latest ones in `RecentDenials`, and limits how many are logged.
+//! The BPF programs count denied packets and sample some of them. This module turns the samples
+//! into readable lines, keeps the latest ones in `RecentDenials`, and limits how many are logged.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -73,8 +73,8 @@ impl KernelPolicy {
 
     /// Reads the counters.
     pub(crate) async fn usage(&self) -> PolicyUsage {
-        // The state may be locked for a long time while `nft` runs. In that case, report the previous
-        // counters.
+        // The state may be locked for a long time while `nft` runs. In that case, report the
+        // previous counters.
         if let Ok(usage) = tokio::time::timeout(Duration::from_secs(1), self.read_usage()).await {
             self.usage.send_replace(usage);
         }

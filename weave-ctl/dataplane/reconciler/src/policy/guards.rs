@@ -11,16 +11,16 @@ use weave_policy::world::World;
 /// Guard of one container.
 #[derive(Clone, PartialEq)]
 struct GuardEntry {
-    /// Interface index of one of the container's ports. Namespace IDs are reused, so this distinguishes
-    /// the container from an earlier one with the same ID.
+    /// Interface index of one of the container's ports. Namespace IDs are reused, so this
+    /// distinguishes the container from an earlier one with the same ID.
     port: u32,
     guard: ContainerGuard,
 }
 
 impl GuardEntry {
-    /// Returns the guard, extended by the current container-side interfaces of all filtered ports. The
-    /// snapshot can lag behind a starting container, which would otherwise lose its first packets.
-    /// Returns `None` if the namespace ID now belongs to another container.
+    /// Returns the guard, extended by the current container-side interfaces of all filtered ports.
+    /// The snapshot can lag behind a starting container, which would otherwise lose its first
+    /// packets. Returns `None` if the namespace ID now belongs to another container.
     async fn current_guard(
         &self,
         nl: &Netlink,
@@ -41,8 +41,8 @@ impl GuardEntry {
     }
 }
 
-/// Guards by the ID of their network namespace. `None` marks a namespace in which the previous daemon
-/// may have left a guard.
+/// Guards by the ID of their network namespace. `None` marks a namespace in which the previous
+/// daemon may have left a guard.
 #[derive(Default)]
 pub(super) struct ContainerGuards(BTreeMap<i32, Option<GuardEntry>>);
 
@@ -58,8 +58,8 @@ impl ContainerGuards {
         )
     }
 
-    /// Updates the guards to match a snapshot whose ports already have their filters. Returns the ports of
-    /// the sandboxes whose guard could not be installed, with the reason.
+    /// Updates the guards to match a snapshot whose ports already have their filters. Returns the
+    /// ports of the sandboxes whose guard could not be installed, with the reason.
     pub(super) async fn update(
         &mut self,
         nl: &Netlink,
@@ -68,8 +68,8 @@ impl ContainerGuards {
     ) -> BTreeMap<u32, String> {
         let mut failed = BTreeMap::new();
 
-        // Forget containers that have lost all their ports, but leave their guards in place, so that any
-        // interface which they get later is blocked.
+        // Forget containers that have lost all their ports, but leave their guards in place, so
+        // that any interface which they get later is blocked.
         let in_use: BTreeSet<_> = world
             .ports
             .values()
@@ -121,7 +121,8 @@ impl ContainerGuards {
             let Some(nsid) = port.netns_id else { continue };
             let workload = port.workload.as_deref();
             if !world.restricts_port(ifindex) {
-                // If an earlier port has the same namespace ID, its container has ended, so drop its guard.
+                // If an earlier port has the same namespace ID, its container has ended, so drop
+                // its guard.
                 wanted.remove(&nsid);
                 continue;
             }

@@ -1,6 +1,6 @@
-//! Keeps [`DeviceMark::Restricted`] on the ports to which enforced rules apply. The mark survives the
-//! loss of the container's weave interface, of the daemon's files and of the pinned maps. After such
-//! a loss it shows which ports must stay closed.
+//! Keeps [`DeviceMark::Restricted`] on the ports to which enforced rules apply. The mark survives
+//! the loss of the container's weave interface, of the daemon's files and of the pinned maps. After
+//! such a loss it shows which ports must stay closed.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,7 +19,8 @@ use weave_policy::world::World;
 pub(super) struct RestrictedMarks(BTreeMap<u32, bool>);
 
 impl RestrictedMarks {
-    /// Updates the marks to match a snapshot. A port whose labels are unknown keeps its current mark.
+    /// Updates the marks to match a snapshot. A port whose labels are unknown keeps its current
+    /// mark.
     pub(super) async fn update(&mut self, nl: &Netlink, world: &World) -> Result<(), NetError> {
         self.0
             .retain(|ifindex, _| world.ports.contains_key(ifindex));
@@ -45,9 +46,9 @@ impl RestrictedMarks {
     }
 }
 
-/// Blocks all ports until the first snapshot, if any port is marked as restricted but the policy maps
-/// are no longer pinned. New programs would otherwise find empty maps and allow everything. Call this
-/// before loading any other program.
+/// Blocks all ports until the first snapshot, if any port is marked as restricted but the policy
+/// maps are no longer pinned. New programs would otherwise find empty maps and allow everything.
+/// Call this before loading any other program.
 pub(crate) async fn close_if_rules_are_lost(
     nl: &Netlink,
     bpf_dir: &Path,

@@ -1,7 +1,7 @@
 //! Enforces egress rules that name domains (control.md 6.10).
 //!
-//! Before WeaveDNS answers a container, the addresses in the answer are *opened*: added to the BPF maps
-//! as allowed for that container. They are closed again once they have expired and are unused.
+//! Before WeaveDNS answers a container, the addresses in the answer are *opened*: added to the BPF
+//! maps as allowed for that container. They are closed again once they have expired and are unused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,13 +17,13 @@ use weave_policy::world::World;
 
 use super::{EnforcementState, KernelPolicy, connections};
 
-/// Maximum number of a container's sockets that a sweep lists. A container can trigger sweeps as often
-/// as it likes, and the DNS answers of all other containers wait for them.
+/// Maximum number of a container's sockets that a sweep lists. A container can trigger sweeps as
+/// often as it likes, and the DNS answers of all other containers wait for them.
 const MAX_SWEPT_SOCKETS: usize = 8192;
 
 /// Filters out the external names that resolve to this host, or to a container on one of Docker's
-/// bridges. This is decided by a route lookup, because a `local` route gives the host addresses that
-/// no interface has, and a bridge can have a public subnet.
+/// bridges. This is decided by a route lookup, because a `local` route gives the host addresses
+/// that no interface has, and a bridge can have a public subnet.
 pub async fn without_this_host(
     nl: &Netlink,
     world: &World,
@@ -53,8 +53,8 @@ pub async fn without_this_host(
 }
 
 impl KernelPolicy {
-    /// Adds to `world` the names that this host's containers have resolved, so that an explanation of a
-    /// verdict can take rules for domain names into account.
+    /// Adds to `world` the names that this host's containers have resolved, so that an explanation
+    /// of a verdict can take rules for domain names into account.
     pub async fn add_resolutions(&self, world: &mut World) {
         let state = self.state.lock().await;
         let Some(enforcer) = &state.enforcer else {
@@ -124,8 +124,8 @@ impl EnforcementState {
         }
     }
 
-    /// Tells WeaveDNS the external names that containers resolved before this daemon started. Only the BPF
-    /// maps still have them, and they are needed to label flows.
+    /// Tells WeaveDNS the external names that containers resolved before this daemon started. Only
+    /// the BPF maps still have them, and they are needed to label flows.
     pub(super) fn restore_lookups(&self, enforcer: &Enforcer, world: &World) {
         let Some(dns) = &self.dns else { return };
         for (ifindex, port) in &world.ports {
@@ -177,8 +177,8 @@ impl EnforcementState {
             let mut resolved = BTreeSet::<NameResolution>::new();
             for (other, port) in world.ports_beside(*ifindex) {
                 resolved.extend(enforcer.names.of_port(other));
-                // Skip WeaveDNS's history for a sandbox. It has had rules from the start, so any other
-                // lookups from its addresses were made by an earlier container.
+                // Skip WeaveDNS's history for a sandbox. It has had rules from the start, so any
+                // other lookups from its addresses were made by an earlier container.
                 if !rules.is_sandbox() {
                     resolved.extend(
                         port.addresses

@@ -32,7 +32,8 @@ pub(super) enum PortVerdict {
 #[derive(Clone, Copy)]
 pub(super) struct PortFacts {
     pub is_up: bool,
-    /// Whether the port waits for its policy rules. The code that attaches it brings it up afterwards.
+    /// Whether the port waits for its policy rules. The code that attaches it brings it up
+    /// afterwards.
     pub is_admitting: bool,
     pub lacks_lease: Option<bool>,
     pub lacks_isolation: Option<bool>,
@@ -50,8 +51,8 @@ impl PortFacts {
         ] {
             match applies {
                 Some(true) => return PortVerdict::Closed(reason),
-                // The previous daemon may have closed the port for this reason, so leave it down until the
-                // answer is known.
+                // The previous daemon may have closed the port for this reason, so leave it down
+                // until the answer is known.
                 None if !self.is_up => return PortVerdict::Leave,
                 Some(false) | None => {}
             }

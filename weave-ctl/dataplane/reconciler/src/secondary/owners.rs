@@ -41,8 +41,8 @@ impl<'a> PortOwners<'a> {
                 continue;
             };
 
-            // Older Docker engines create all interfaces on the host, where no namespace ID links them.
-            // For those, rely on `primary`, which was recorded when the container started.
+            // Older Docker engines create all interfaces on the host, where no namespace ID links
+            // them. For those, rely on `primary`, which was recorded when the container started.
             let siblings = weave_ports.iter().filter(|port| {
                 Some(port.index) == secondary.primary
                     || (link.peer_nsid.is_some() && port.peer_nsid == link.peer_nsid)
@@ -107,8 +107,8 @@ impl OwnedPort<'_> {
 
     /// Returns the sources that the container may use on this port; `None` for all.
     pub(super) fn allowed_sources(&self, free: &FreeSources) -> Option<Vec<IpNetwork>> {
-        // Allow the weave addresses too, because a reply to a container in another subnet leaves through
-        // the default route with the weave address as its source.
+        // Allow the weave addresses too, because a reply to a container in another subnet leaves
+        // through the default route with the weave address as its source.
         let own = self.addresses.iter().chain(self.weave_addresses());
         let mut allowed: Vec<IpNetwork> = own.map(|address| (*address).into()).collect();
 

@@ -1,8 +1,8 @@
 //! The ESP tunnels of this host, and how long each has to stay. No I/O.
 //!
-//! A tunnel is *open* until its session ends. It is *closed* afterwards, or if it was adopted from an
-//! earlier daemon. A closed tunnel stays in the kernel while a next hop uses it. The peer's other
-//! recent tunnels stay too, because the peer may send on any of them.
+//! A tunnel is *open* until its session ends. It is *closed* afterwards, or if it was adopted from
+//! an earlier daemon. A closed tunnel stays in the kernel while a next hop uses it. The peer's
+//! other recent tunnels stay too, because the peer may send on any of them.
 //!
 //! Invariants: at most one tunnel sends in a slot of an address, and only slot 0 is shared.
 
@@ -21,8 +21,8 @@ use weave_paths::esp::TunnelId;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-/// Maximum number of closed, unused tunnels that are kept for one peer. A limit is needed because the
-/// peer decides how often keys are renewed.
+/// Maximum number of closed, unused tunnels that are kept for one peer. A limit is needed because
+/// the peer decides how often keys are renewed.
 const MAX_UNUSED: usize = 16;
 
 /// Recipient of a tunnel's events.
@@ -254,8 +254,9 @@ impl TunnelTable {
 
         let mut unused = BTreeMap::<TunnelPeer, usize>::new();
         for mut tunnel in std::mem::take(&mut self.tunnels).into_iter().rev() {
-            // Keep a tunnel for the sake of its peer's used tunnel only if both were closed at about the
-            // same time. Every key renewal uses a closed tunnel briefly, and must not keep much older keys.
+            // Keep a tunnel for the sake of its peer's used tunnel only if both were closed at
+            // about the same time. Every key renewal uses a closed tunnel briefly, and must not
+            // keep much older keys.
             let is_retained = retained
                 .get(&tunnel.peer())
                 .is_some_and(|closed_at| *closed_at <= tunnel.closed_at + GRACE);

@@ -14,7 +14,8 @@ pub(super) enum DatagramBody {
     /// Request for a cookie, padded to the length of the reply.
     Hello,
     Cookie(u64),
-    /// The cookie and a TCP segment. The dialling end sends these until it receives its first segment.
+    /// The cookie and a TCP segment. The dialling end sends these until it receives its first
+    /// segment.
     Open(u64, Vec<u8>),
     Segment(Vec<u8>),
     Reset,

@@ -146,8 +146,8 @@ impl Endpoint {
         Err(io::ErrorKind::TimedOut.into())
     }
 
-    /// Punches a hole in this host's NAT for datagrams from `remote`. The datagram that does so has a
-    /// low TTL, so it never reaches the remote.
+    /// Punches a hole in this host's NAT for datagrams from `remote`. The datagram that does so has
+    /// a low TTL, so it never reaches the remote.
     pub fn open_nat(&self, remote: SocketAddr) {
         (self.send)(&DatagramBody::Reset.encode(0), remote, Some(LOW_TTL));
     }

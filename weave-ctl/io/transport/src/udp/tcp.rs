@@ -18,8 +18,8 @@ const REMOTE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 const PORT: u16 = 1;
 /// Size of the send buffer and of the receive buffer, in bytes.
 const WINDOW: usize = 65_535;
-/// Factor by which smoltcp's clock runs faster than real time. This shortens smoltcp's fixed minimum
-/// retransmission timeout of 1 s to the 200 ms that Linux uses.
+/// Factor by which smoltcp's clock runs faster than real time. This shortens smoltcp's fixed
+/// minimum retransmission timeout of 1 s to the 200 ms that Linux uses.
 const CLOCK_RATE: u32 = 5;
 
 /// TCP connection. Times count from its creation.

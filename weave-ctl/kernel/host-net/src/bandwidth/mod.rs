@@ -120,7 +120,8 @@ async fn install(nl: &Netlink, port: &Link, limits: BandwidthLimits) -> Result<(
 
     let found = nl.find_link(&ifb_name(port)).await?;
     if found.is_none() || !limits.egress.is_set() {
-        // Remove the redirection first, because it would drop all frames once its IFB device is gone.
+        // Remove the redirection first, because it would drop all frames once its IFB device is
+        // gone.
         tc::remove_redirection(nl, port).await?;
     }
 

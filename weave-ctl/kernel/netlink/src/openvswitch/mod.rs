@@ -228,7 +228,8 @@ impl OvsClient {
         )
     }
 
-    /// Sends the misses of the datapath's local port to the netlink socket with the address `upcalls`.
+    /// Sends the misses of the datapath's local port to the netlink socket with the address
+    /// `upcalls`.
     ///
     /// This also looks up the datapath's index, which changes if the datapath is recreated. Call it
     /// before any request about ports, flows or packets, because those need the index.
@@ -277,8 +278,9 @@ impl OvsClient {
         Ok(LookupCounters { hit, missed, lost })
     }
 
-    /// Attaches a device to the datapath as port `number`, and sends its misses to the netlink socket
-    /// with the address `upcalls`. If the device is already that port, its traffic is not interrupted.
+    /// Attaches a device to the datapath as port `number`, and sends its misses to the netlink
+    /// socket with the address `upcalls`. If the device is already that port, its traffic is not
+    /// interrupted.
     ///
     /// # Errors
     /// If the kernel refuses to remove a stale port, or to add or change this one.
@@ -326,8 +328,8 @@ impl OvsClient {
             .with(FLOW_ACTIONS, actions);
 
         let put = match self.request(OvsFamily::Flow, NEW, &flow) {
-            // `ENOENT` here means that the flow already exists, but its key differs in fields that the
-            // mask excludes. Update the existing flow instead.
+            // `ENOENT` here means that the flow already exists, but its key differs in fields that
+            // the mask excludes. Update the existing flow instead.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {
                 self.request(OvsFamily::Flow, SET, &flow)
             }

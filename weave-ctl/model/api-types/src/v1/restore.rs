@@ -1,4 +1,5 @@
-//! Confirmation that returns a host to service after it was restored from a backup (control.md 8.8).
+//! Confirmation that returns a host to service after it was restored from a backup (control.md
+//! 8.8).
 
 use std::fmt;
 

@@ -1,6 +1,7 @@
-//! Verdicts for `weave policy check` (control.md 6.5). `Inspector::check` resolves the destination as
-//! the source container would, and asks the kernel's rules for a `ConnectionVerdict`. It consults
-//! other hosts when they know more: the source's host, or a host that publishes the destination port.
+//! Verdicts for `weave policy check` (control.md 6.5). `Inspector::check` resolves the destination
+//! as the source container would, and asks the kernel's rules for a `ConnectionVerdict`. It
+//! consults other hosts when they know more: the source's host, or a host that publishes the
+//! destination port.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -37,8 +38,8 @@ impl Inspector {
         let mut warnings = self.0.node.policies_enforced().await?;
         self.0.host.settle().await?;
         let mut view = self.0.node.policy_view().await?;
-        // The destination may be an address on an external network that this host hasn't joined. Only the
-        // source's host knows whether that means a container, so don't assume it does.
+        // The destination may be an address on an external network that this host hasn't joined.
+        // Only the source's host knows whether that means a container, so don't assume it does.
         view.world
             .exclude_unjoined(|address| request.to.parse() == Ok(address));
 
@@ -47,8 +48,8 @@ impl Inspector {
             None => None,
         };
         if let Some(Outcome::Failed(why)) = &outcome {
-            // Don't fall back to checking here if that needs the source's host or a DNS lookup: this host's
-            // DNS servers may answer differently.
+            // Don't fall back to checking here if that needs the source's host or a DNS lookup:
+            // this host's DNS servers may answer differently.
             if request.from_host.is_some() || explain::addresses(&view.world, &request.to).is_err()
             {
                 return Err(RequestError::bad(format!(
@@ -174,8 +175,8 @@ impl Inspector {
         Ok(verdict)
     }
 
-    /// Returns the other host that `target` belongs to, if any. `on_weave` is that host's peer name, if
-    /// the caller already knows that `target` is its address on the weave network.
+    /// Returns the other host that `target` belongs to, if any. `on_weave` is that host's peer
+    /// name, if the caller already knows that `target` is its address on the weave network.
     async fn target_host(
         &self,
         world: &World,
@@ -218,8 +219,8 @@ impl Inspector {
         }))
     }
 
-    /// Asks another host about the containers behind a port that it publishes or exports, and adds its
-    /// answer to `verdict`.
+    /// Asks another host about the containers behind a port that it publishes or exports, and adds
+    /// its answer to `verdict`.
     async fn follow_to_host(
         &self,
         world: &World,

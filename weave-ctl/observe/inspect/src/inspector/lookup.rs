@@ -34,7 +34,8 @@ pub(super) struct DestinationLookup {
     pub(super) targets: Result<Vec<String>, LookupRefusal>,
     /// Results of the lookup whose names appear in the source's egress rules.
     pub(super) resolutions: Vec<NameResolution>,
-    /// Whether the name exists in the cluster, but the source's `weave.egress` label doesn't list it.
+    /// Whether the name exists in the cluster, but the source's `weave.egress` label doesn't list
+    /// it.
     is_withheld: bool,
     /// Reason why a rule for the name has no effect.
     hint: Option<String>,
@@ -211,8 +212,8 @@ impl Inspector {
             .collect()
     }
 
-    /// If policy is the reason why a container got no address for a name outside the cluster, returns
-    /// the explanation.
+    /// If policy is the reason why a container got no address for a name outside the cluster,
+    /// returns the explanation.
     async fn refusal(
         &self,
         world: &World,
@@ -250,8 +251,8 @@ impl Inspector {
             });
         }
 
-        // Find the DNS servers that the container's queries must reach through its own interfaces, where
-        // policy may block them.
+        // Find the DNS servers that the container's queries must reach through its own interfaces,
+        // where policy may block them.
         let servers = if !asks_us {
             resolver?
                 .servers
@@ -290,8 +291,8 @@ impl Inspector {
         let (mut resolver, ns) = self.resolver_of(world, source).await?;
         let all = std::mem::take(&mut resolver.servers);
         for server in &all {
-            // Only query servers that policy allows. A denied query would be recorded as an attempt by the
-            // container.
+            // Only query servers that policy allows. A denied query would be recorded as an attempt
+            // by the container.
             if self.may_query(world, source, server).await {
                 resolver.servers.push(*server);
             }
@@ -308,8 +309,8 @@ impl Inspector {
         Some(resolver.look_up(&ns, name, LookupMode::DryRun).await)
     }
 
-    /// Expands a short name with the container's search domains, and returns the first result outside
-    /// the cluster that its `weave.egress` label doesn't allow.
+    /// Expands a short name with the container's search domains, and returns the first result
+    /// outside the cluster that its `weave.egress` label doesn't allow.
     fn unlisted_full_name(
         &self,
         resolver: &ContainerResolver,
@@ -352,8 +353,8 @@ impl Inspector {
         Some((ContainerResolver::of(Some(container)).await.ok()?, ns))
     }
 
-    /// Returns whether a container sends its queries to WeaveDNS. This is assumed if its settings are
-    /// unknown.
+    /// Returns whether a container sends its queries to WeaveDNS. This is assumed if its settings
+    /// are unknown.
     fn is_asked_by(&self, world: &World, resolver: Option<&ContainerResolver>) -> bool {
         self.0.dns.is_some()
             && resolver

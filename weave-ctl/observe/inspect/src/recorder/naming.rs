@@ -1,5 +1,5 @@
-//! Turns the kernel's counts, which only have addresses, into `FlowAggregate`s. `NamingContext` names
-//! both ends, and finds the policy rule that explains a denial. This module does no I/O.
+//! Turns the kernel's counts, which only have addresses, into `FlowAggregate`s. `NamingContext`
+//! names both ends, and finds the policy rule that explains a denial. This module does no I/O.
 
 use std::net::IpAddr;
 
@@ -120,8 +120,9 @@ impl NamingContext<'_> {
         let why = self.objection(counted);
         let is_audit = why.as_ref().is_some_and(Ruling::is_audit);
 
-        // In front of a published port or behind a service, the host drops packets where no container's port
-        // counts them. So infer the drop: a rule denies the traffic, and nothing was ever accepted.
+        // In front of a published port or behind a service, the host drops packets where no
+        // container's port counts them. So infer the drop: a rule denies the traffic, and nothing
+        // was ever accepted.
         let is_judged_by_host = counted.is_forwarded
             || remote.kind == Kind::Host
             || (counted.is_at_client()
@@ -146,8 +147,8 @@ impl NamingContext<'_> {
         };
         let mut port = counted.port();
 
-        // If the client was dropped in front of a published port, the server's port counted nothing. Name
-        // the server here, so that the denial is shown against it.
+        // If the client was dropped in front of a published port, the server's port counted
+        // nothing. Name the server here, so that the denial is shown against it.
         if is_dropped
             && !counted.is_denied()
             && let Some((server, target)) = world.published_at(counted.remote(), port)
@@ -176,8 +177,8 @@ impl NamingContext<'_> {
         }
     }
 
-    /// Returns the Kubernetes Service that a client has called. Only allowed packets can match, because
-    /// they are counted before kube-proxy translates them, and denied ones afterwards.
+    /// Returns the Kubernetes Service that a client has called. Only allowed packets can match,
+    /// because they are counted before kube-proxy translates them, and denied ones afterwards.
     fn service(&self, counted: &UnnamedCounts) -> Option<&ServiceFrontend> {
         let [world, _] = self.worlds;
         if !counted.is_at_client() || counted.is_denied() {
@@ -197,8 +198,9 @@ impl NamingContext<'_> {
 
     fn local_end(&self, counted: &UnnamedCounts, other: Kind) -> End {
         if let Some(ProbeSender::Host(address)) = counted.probe {
-            // Name the sender as the server's host will, so that the two counts merge. That host recognises
-            // only its own addresses as a host's, and shows any other as an outside address.
+            // Name the sender as the server's host will, so that the two counts merge. That host
+            // recognises only its own addresses as a host's, and shows any other as an outside
+            // address.
             let [world, _] = self.worlds;
             let end = match world.port_of(counted.remote()) {
                 Some(_) => End::named(Kind::Host, &self.host),
@@ -215,8 +217,8 @@ impl NamingContext<'_> {
             let primary = world.ports.get(&ifindex)?.secondary.as_ref()?.primary?;
             world.ports.get(&primary)?.addresses.first().copied()
         });
-        // Normally identify a container by its primary address. But if the other end is a container too,
-        // use this interface's address, because that is what the other end's count has.
+        // Normally identify a container by its primary address. But if the other end is a container
+        // too, use this interface's address, because that is what the other end's count has.
         let address = match primary {
             Some(_) if other != Kind::Container => primary,
             _ => self.own_address(counted),
@@ -297,8 +299,8 @@ impl NamingContext<'_> {
         };
 
         match own_objection {
-            // The client's rules allow the traffic, so look for a rule of the server that denies it. That is
-            // used if the server's host doesn't report this aggregate itself.
+            // The client's rules allow the traffic, so look for a rule of the server that denies
+            // it. That is used if the server's host doesn't report this aggregate itself.
             None if counted.is_at_client() && !counted.is_denied() => {
                 explain::later_objection(world, ends, counted.port())
             }

@@ -13,8 +13,8 @@ use crate::messages::{End, FlowAggregate, Kind};
 const MAX_ITEMS: usize = 25;
 
 impl End {
-    /// Returns whether a rule can allow this end by its domain name. Names with `*` are refused, because
-    /// the client chooses the name and could otherwise obtain a wildcard rule.
+    /// Returns whether a rule can allow this end by its domain name. Names with `*` are refused,
+    /// because the client chooses the name and could otherwise obtain a wildcard rule.
     pub(super) fn is_public_domain(&self) -> bool {
         self.address.is_none() && self.is_valid_domain()
     }
@@ -32,8 +32,9 @@ impl End {
 }
 
 /// Returns the documents that let a service reach these ports by domain name. A NetworkPolicy can't
-/// name domains, so these are ClusterNetworkPolicies. They use the tier `Admin`, because the service's
-/// NetworkPolicy would override `Baseline`, and the last priority, so that other Deny rules still win.
+/// name domains, so these are ClusterNetworkPolicies. They use the tier `Admin`, because the
+/// service's NetworkPolicy would override `Baseline`, and the last priority, so that other Deny
+/// rules still win.
 pub(super) fn documents(
     name: &str,
     namespace: &str,
@@ -115,8 +116,8 @@ pub(super) fn labels(subjects: &[&End], aggregates: &[FlowAggregate]) -> BTreeMa
 /// Returns the entries of the label that allow an aggregate.
 fn entries(FlowAggregate { from, to, port, .. }: &FlowAggregate) -> Vec<String> {
     let mut destinations = Vec::new();
-    // Never list a DNS server. WeaveDNS resolves names on behalf of a sandboxed container, and access to
-    // another server would let the container leak data through arbitrary queries.
+    // Never list a DNS server. WeaveDNS resolves names on behalf of a sandboxed container, and
+    // access to another server would let the container leak data through arbitrary queries.
     if port.number == weave_dns_server::server::PORT && !to.is_service_record() {
         return destinations;
     }

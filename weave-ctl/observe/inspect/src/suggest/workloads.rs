@@ -1,5 +1,5 @@
-//! Chooses label selectors that distinguish similar workloads, such as two installations of the same
-//! application, so that a suggested policy doesn't mix them up.
+//! Chooses label selectors that distinguish similar workloads, such as two installations of the
+//! same application, so that a suggested policy doesn't mix them up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,7 +43,8 @@ impl<'a> Workloads<'a> {
             .collect()
     }
 
-    /// Returns `end` with its selector extended by the labels that distinguish it from other workloads.
+    /// Returns `end` with its selector extended by the labels that distinguish it from other
+    /// workloads.
     pub(super) fn narrowed(&self, end: &End) -> End {
         let mut narrowed = end.clone();
         if end.labels.is_empty() {

@@ -1,6 +1,6 @@
 //! The CNI command ADD, which attaches a container (control.md 5.4). It validates the requested
-//! subnet and addresses, gives the bridge a gateway address if needed, has the container's interface
-//! created with its routes, and returns an `AddResult`.
+//! subnet and addresses, gives the bridge a gateway address if needed, has the container's
+//! interface created with its routes, and returns an `AddResult`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -122,8 +122,8 @@ impl Cni {
         network: Option<&NetworkName>,
     ) -> Result<(), CniError> {
         let networks = self.endpoints.control().node.networks();
-        // If the subnet contains the whole pool, addresses are allocated from the default subnet instead, so
-        // the subnet itself needs no check.
+        // If the subnet contains the whole pool, addresses are allocated from the default subnet
+        // instead, so the subnet itself needs no check.
         let spanned = self.pool_within(subnet);
         let mut all: Vec<_> = chosen.iter().map(IpNetwork::ip).collect();
         if spanned.is_none() {
@@ -239,8 +239,9 @@ impl Cni {
         Ok((subnet, chosen))
     }
 
-    /// Returns whether the name of a record's port is in use. It may belong to another interface of the
-    /// container, or to a container with a similar ID. `has_lock` is whether the caller could lock it.
+    /// Returns whether the name of a record's port is in use. It may belong to another interface of
+    /// the container, or to a container with a similar ID. `has_lock` is whether the caller could
+    /// lock it.
     async fn is_port_name_taken(&self, record: &Record, has_lock: bool) -> Result<bool, CniError> {
         let others = self
             .endpoints
@@ -254,8 +255,8 @@ impl Cni {
         Ok(link.is_some())
     }
 
-    /// Records a problem if the pod asks for an address with an annotation, but this host doesn't allow
-    /// that.
+    /// Records a problem if the pod asks for an address with an annotation, but this host doesn't
+    /// allow that.
     fn report_ignored_annotation(&self, request: &CniRequest, port: &str) {
         if request.addresses.is_empty()
             && request.annotated().is_some()
@@ -266,9 +267,9 @@ impl Cni {
         }
     }
 
-    /// Returns the addresses that the runtime or the pod has chosen. Network policy identifies pods by
-    /// their addresses, so a pod's author may only choose one if the operator allows it, and only within
-    /// `subnet`.
+    /// Returns the addresses that the runtime or the pod has chosen. Network policy identifies pods
+    /// by their addresses, so a pod's author may only choose one if the operator allows it, and
+    /// only within `subnet`.
     fn chosen_addresses(
         &self,
         request: &CniRequest,
@@ -285,8 +286,8 @@ impl Cni {
         }
 
         let chosen: Vec<IpNetwork> = self.with_prefixes(&annotated?, subnet)?;
-        // Keep annotated addresses out of the pool, because a named network could later be created around
-        // them.
+        // Keep annotated addresses out of the pool, because a named network could later be created
+        // around them.
         let subnet = match self.pool_within(subnet) {
             Some(_) => self.endpoints.settings().default_subnet.unwrap_or(subnet),
             None => subnet,
@@ -345,8 +346,8 @@ impl Cni {
         }
 
         let is_podman = uid.is_none() && (namespace.is_none() || namespace == name);
-        // Only honour this label for podman. In Kubernetes, a pod's author can pass labels to the plugin, and
-        // must not be able to widen the pod's own source addresses.
+        // Only honour this label for podman. In Kubernetes, a pod's author can pass labels to the
+        // plugin, and must not be able to widen the pod's own source addresses.
         if is_podman
             && !settings.is_kubernetes
             && let Some(sources) = config.labels().get(sources::LABEL)
@@ -568,8 +569,8 @@ fn result(
 ) -> AddResult {
     let config = &request.config;
     let ipam = request.config.ipam.as_ref();
-    // Up to CNI 0.3.0, only report routes that were configured explicitly. This matches Weave Net, which
-    // didn't report the default route that it added.
+    // Up to CNI 0.3.0, only report routes that were configured explicitly. This matches Weave Net,
+    // which didn't report the default route that it added.
     let shows_routes = ipam.is_some_and(|ipam| ipam.routes.is_some())
         || (interface.is_some() && request.version > CniVersion::V0_3_0);
     let previous = if request.only_address {

@@ -14,8 +14,8 @@ use super::Cni;
 use crate::error::{CniError, CniErrorCode};
 use crate::request::CniRequest;
 
-/// Interval between checks for gateways without containers. A gateway is removed by the second check
-/// that finds it unused.
+/// Interval between checks for gateways without containers. A gateway is removed by the second
+/// check that finds it unused.
 const INTERVAL: Duration = Duration::from_secs(3);
 /// Time after which an address of the host that isn't on the bridge is released. Until then, `weave
 /// expose` may be about to add it.
@@ -30,7 +30,8 @@ impl Cni {
         let node = &self.endpoints.control().node;
         node.started().await?;
 
-        // Ignore the network options for `weave-ipam`, because they belong to the plugin that calls it.
+        // Ignore the network options for `weave-ipam`, because they belong to the plugin that calls
+        // it.
         if request.only_address {
             return Ok(None);
         }
@@ -38,8 +39,8 @@ impl Cni {
             return Ok(None);
         };
 
-        // Ask for the active network's subnet explicitly. Otherwise a host that still uses a superseded
-        // network of the same name would get that one again.
+        // Ask for the active network's subnet explicitly. Otherwise a host that still uses a
+        // superseded network of the same name would get that one again.
         let active = node
             .networks()
             .named(spec.name.as_str())
@@ -55,8 +56,8 @@ impl Cni {
         }
     }
 
-    /// Periodically removes the gateways of named networks that no longer have a container on this host.
-    /// A gateway's address would otherwise keep its network in existence. Never returns.
+    /// Periodically removes the gateways of named networks that no longer have a container on this
+    /// host. A gateway's address would otherwise keep its network in existence. Never returns.
     pub async fn collect_gateways(self) {
         let mut unused = BTreeMap::new();
         loop {
@@ -68,8 +69,9 @@ impl Cni {
         }
     }
 
-    /// Removes this host's addresses on named networks that have been without containers for long enough.
-    /// Returns the other unused addresses, each with the time since when it has been unused.
+    /// Removes this host's addresses on named networks that have been without containers for long
+    /// enough. Returns the other unused addresses, each with the time since when it has been
+    /// unused.
     async fn check_gateways(
         &self,
         earlier: &BTreeMap<Cidr, Instant>,

@@ -28,8 +28,8 @@ use crate::{DockerContainer, EngineUrl, NoEngine, availability, client};
 const DATABASE: &str = "network/files/local-kv.db";
 /// Number of bytes of the database that are searched.
 const MAX_DATABASE: u64 = 64 << 20;
-/// Number of times that the database is searched before giving up. One reading can miss an entry that a
-/// concurrent write moves.
+/// Number of times that the database is searched before giving up. One reading can miss an entry
+/// that a concurrent write moves.
 pub(super) const ATTEMPTS: usize = 3;
 
 /// A database that was written within this time is assumed to be in use, without asking the engine.
@@ -67,8 +67,8 @@ struct SandboxOwner {
     netns_path: String,
 }
 
-/// Returns the engine's data directory. This is the one among `known` whose database was written most
-/// recently, or else the one that the engine reports.
+/// Returns the engine's data directory. This is the one among `known` whose database was written
+/// most recently, or else the one that the engine reports.
 pub(crate) async fn current_data_root(
     known: BTreeSet<PathBuf>,
     docker: Option<&EngineUrl>,
@@ -78,8 +78,8 @@ pub(crate) async fn current_data_root(
         .filter_map(|root| Some((root.join(DATABASE).metadata().ok()?.modified().ok()?, root)))
         .max();
 
-    // A database that hasn't been written for a while may be left over from before the data directory was
-    // moved. In that case ask the engine, provided that it answers.
+    // A database that hasn't been written for a while may be left over from before the data
+    // directory was moved. In that case ask the engine, provided that it answers.
     match latest {
         Some((time, root))
             if !time.elapsed().is_ok_and(|age| age > RECENT) || !availability::is_serving() =>
@@ -134,8 +134,8 @@ fn owner_of_endpoint(database: &[u8], address: Cidr, mac: Mac) -> Option<Sandbox
         network(&saved.addr) == Some(address.into()) && parse_mac(&saved.mac) == Some(mac)
     });
 
-    // If the user has fixed both addresses, stale entries from earlier runs can match too. So give up unless
-    // exactly one sandbox matches.
+    // If the user has fixed both addresses, stale entries from earlier runs can match too. So give
+    // up unless exactly one sandbox matches.
     let sandboxes: BTreeSet<String> = matching
         .into_iter()
         .map(|endpoint| endpoint.sandbox)
@@ -254,8 +254,8 @@ fn endpoints(database: &[u8]) -> Vec<SavedEndpoint> {
     let mut all = Vec::new();
 
     for start in memmem::find_iter(database, r#""ep_iface":{"#) {
-        // An entry's keys are sorted, so `sandbox` comes after `ep_iface`. Adding an opening brace turns the rest
-        // of the entry into a JSON object with both fields.
+        // An entry's keys are sorted, so `sandbox` comes after `ep_iface`. Adding an opening brace
+        // turns the rest of the entry into a JSON object with both fields.
         let rest = b"{".chain(database.get(start..).unwrap_or_default());
         all.extend(SavedEndpoint::deserialize(
             &mut serde_json::Deserializer::from_reader(rest),
@@ -304,12 +304,12 @@ fn split_digits(text: &[u8], count: usize) -> Option<(&[u8], &[u8])> {
         .then_some((digits, rest))
 }
 
-/// Returns the ID of the container that owns a sandbox. `sandbox` is the path of its namespace, which
-/// ends in the first 12 digits of the sandbox's random ID.
+/// Returns the ID of the container that owns a sandbox. `sandbox` is the path of its namespace,
+/// which ends in the first 12 digits of the sandbox's random ID.
 ///
-/// The engine locks the database, so its JSON values are searched as text. Outdated copies do no harm,
-/// because a sandbox never changes its container. A name or label can't be mistaken for an entry,
-/// because its quotes would be escaped.
+/// The engine locks the database, so its JSON values are searched as text. Outdated copies do no
+/// harm, because a sandbox never changes its container. A name or label can't be mistaken for an
+/// entry, because its quotes would be escaped.
 fn owner<'a>(database: &'a [u8], sandbox: &str) -> Option<&'a str> {
     let prefix = sandbox.rsplit('/').next()?;
     let beginning = format!(r#"{{"ID":"{prefix}"#);

@@ -1,5 +1,5 @@
-//! Identifies the container that Docker is starting, before it has even saved a network namespace for
-//! it. The engine locks a container while starting it, so it is the one whose inspection hangs.
+//! Identifies the container that Docker is starting, before it has even saved a network namespace
+//! for it. The engine locks a container while starting it, so it is the one whose inspection hangs.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -15,8 +15,8 @@ const SILENCE: Duration = Duration::from_millis(100);
 /// Number of containers that are inspected at the same time.
 const MAX_CONCURRENT: usize = 16;
 
-/// Returns the containers among `ids` that Docker is starting. A container whose inspection is merely
-/// slow is included too.
+/// Returns the containers among `ids` that Docker is starting. A container whose inspection is
+/// merely slow is included too.
 pub(crate) async fn locked_among(
     docker: &EngineUrl,
     mut ids: BTreeSet<ContainerId>,

@@ -1,9 +1,9 @@
-//! Everything that weave knows about Docker's internals, beyond its API and its plugin protocol. This
-//! matches the behaviour of Docker 20.10 to 28.
+//! Everything that weave knows about Docker's internals, beyond its API and its plugin protocol.
+//! This matches the behaviour of Docker 20.10 to 28.
 //!
 //! Network policy has to apply before a container's first packet. But the API doesn't describe a
-//! container that is starting, and doesn't answer while the engine itself starts. So weave reads the
-//! engine's files instead. `verify` detects an engine whose file format has changed.
+//! container that is starting, and doesn't answer while the engine itself starts. So weave reads
+//! the engine's files instead. `verify` detects an engine whose file format has changed.
 
 mod database;
 mod locks;
@@ -93,11 +93,11 @@ pub(crate) fn write_time(directory: &Path) -> Option<SystemTime> {
     directory.join(CONFIG).metadata().ok()?.modified().ok()
 }
 
-/// Pauses a Docker engine older than version 28 after it has created a container's interfaces, until
-/// this value is dropped.
+/// Pauses a Docker engine older than version 28 after it has created a container's interfaces,
+/// until this value is dropped.
 ///
-/// At that point the engine opens the file on which it mounts the network namespace. This value is a
-/// file lease on that file, which blocks the engine's `open`.
+/// At that point the engine opens the file on which it mounts the network namespace. This value is
+/// a file lease on that file, which blocks the engine's `open`.
 pub(crate) struct StartDelay {
     lease: FileLease,
     path: PathBuf,
@@ -109,7 +109,8 @@ impl StartDelay {
         ensure!(path.is_absolute(), "Docker has named no network namespace");
 
         if let Some(directory) = path.parent() {
-            // Docker only creates this directory when it starts its first container, so it may be missing.
+            // Docker only creates this directory when it starts its first container, so it may be
+            // missing.
             let _exists = std::fs::create_dir(directory);
         }
 
@@ -127,7 +128,8 @@ impl StartDelay {
 
 impl Drop for StartDelay {
     fn drop(&mut self) {
-        // If the engine gave up before it opened the file, it will never remove the file, so do that here.
+        // If the engine gave up before it opened the file, it will never remove the file, so do
+        // that here.
         if !self.is_reached() {
             let _gone = std::fs::remove_file(&self.path);
         }

@@ -92,15 +92,16 @@ pub(crate) fn namespace_path(sandbox: &str) -> String {
     format!("{}/{sandbox:.KEY_LENGTH$}", directory.display())
 }
 
-/// Describes the container with this directory if it belongs to the network but has no endpoint there
-/// yet, because it isn't running.
+/// Describes the container with this directory if it belongs to the network but has no endpoint
+/// there yet, because it isn't running.
 fn waiting(directory: &Path, network: &NetworkFilter) -> Option<DockerContainer> {
     if network.connected.contains(directory.file_name()?.to_str()?) {
         return None;
     }
 
-    // Most containers are on other networks, so search the text before parsing it. Look for the start of
-    // the network's ID too, because the user may have referred to the network by a short ID.
+    // Most containers are on other networks, so search the text before parsing it. Look for the
+    // start of the network's ID too, because the user may have referred to the network by a short
+    // ID.
     let text = fs::read(directory.join(CONFIG)).ok()?;
     let quoted_id = format!("\"{:.4}", network.id);
     if memmem::find(&text, network.name.as_bytes()).is_none()

@@ -31,8 +31,8 @@ use crate::plugin::options::DockerNetworkRecord;
 
 /// Interval at which Docker's progress is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Time limit for Docker to create the veth and give it to a container. If that takes longer, the veth
-/// is adopted later, when the running container is first inspected.
+/// Time limit for Docker to create the veth and give it to a container. If that takes longer, the
+/// veth is adopted later, when the running container is first inspected.
 const VETH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// State that is shared by the steps of one start on a named network.
@@ -45,8 +45,9 @@ pub(super) struct VethAdoption {
     data_root: PathBuf,
     /// Interface index of Docker's bridge.
     bridge: u32,
-    /// Lock on the network, held until the veth is claimed. Docker creates a network's endpoints one at a
-    /// time. So as long as no other address request is answered, the next new veth is this endpoint's.
+    /// Lock on the network, held until the veth is claimed. Docker creates a network's endpoints
+    /// one at a time. So as long as no other address request is answered, the next new veth is this
+    /// endpoint's.
     turn: Option<Arc<EndpointSlot>>,
     /// Interface indices of the veths that were on the bridge before.
     earlier_veths: BTreeSet<u32>,
@@ -86,7 +87,8 @@ pub(super) async fn adopt(
 
     let mut slot = endpoints.lock(&port).await;
 
-    // Both a container's start and a later update can try to adopt the same veth. Only the first has to.
+    // Both a container's start and a later update can try to adopt the same veth. Only the first
+    // has to.
     if slot
         .port()
         .await?
@@ -95,7 +97,8 @@ pub(super) async fn adopt(
         return Ok(());
     }
 
-    // If the release of this address was missed, its previous endpoint still has a record. Remove that first.
+    // If the release of this address was missed, its previous endpoint still has a record. Remove
+    // that first.
     if slot.record().is_some() {
         slot.detach(None).await?;
         slot = endpoints.lock(&port).await;
@@ -165,8 +168,8 @@ impl VethAdoption {
             })
             .await;
 
-        // A record can outlive its port if the release of its address was missed, so only count records whose
-        // port still exists.
+        // A record can outlive its port if the release of its address was missed, so only count
+        // records whose port still exists.
         let ports = self
             .netlink()
             .links_where(|port| docker_veth::is_adopted(&port.name))
@@ -214,8 +217,8 @@ impl VethAdoption {
             .collect())
     }
 
-    /// Finds the containers that Docker is starting but that have no namespace yet. Only those whose start
-    /// weave might have to refuse are returned.
+    /// Finds the containers that Docker is starting but that have no namespace yet. Only those
+    /// whose start weave might have to refuse are returned.
     pub(super) async fn find_hidden(&self, is_api_serving: bool) -> Result<Vec<StartingContainer>> {
         let (root, filter) = (self.data_root.clone(), self.filter().await);
         let stopped = spawn_blocking(move || starting::stopped(&root, &filter)).await??;
@@ -229,7 +232,8 @@ impl VethAdoption {
                 .any(|candidate| candidate.container.id == container.id);
             let could_be_refused = facts.needs_guard() || facts.objection.is_some();
 
-            // While the engine itself is starting, it only starts containers that have a restart policy.
+            // While the engine itself is starting, it only starts containers that have a restart
+            // policy.
             if could_be_refused && !is_visible && (is_api_serving || container.has_restart_policy) {
                 hidden.push(facts);
             }
@@ -266,8 +270,9 @@ impl VethAdoption {
         StartingContainer {
             id: container.id.clone(),
             name: container.name.clone(),
-            // Detect Docker 28, which creates the namespace first, by a field that was added in that release. The
-            // API can't be asked for the version, as it doesn't answer while Docker restarts its containers.
+            // Detect Docker 28, which creates the namespace first, by a field that was added in
+            // that release. The API can't be asked for the version, as it doesn't answer while
+            // Docker restarts its containers.
             gets_namespace_first: container
                 .endpoints
                 .iter()
@@ -295,8 +300,8 @@ impl VethAdoption {
         Some(StartRefusal::Unlimited(error.to_string()))
     }
 
-    /// Blocks all traffic of each starting container that has policy rules. Network policy unblocks its
-    /// interfaces once their ports have their filters.
+    /// Blocks all traffic of each starting container that has policy rules. Network policy unblocks
+    /// its interfaces once their ports have their filters.
     pub(super) async fn guard_starting(&self) -> Result<()> {
         for candidate in self
             .starting
@@ -316,7 +321,8 @@ impl VethAdoption {
 
     pub(super) async fn serve_starting(&self) {
         for CandidateContainer { container, ns, .. } in &self.starting {
-            // Ignore a failure here. The later step that serves DNS for the container's endpoint reports it.
+            // Ignore a failure here. The later step that serves DNS for the container's endpoint
+            // reports it.
             let key = starting_key(&container.id);
             let _ = self
                 .host
@@ -341,7 +347,8 @@ impl VethAdoption {
         loop {
             let waiting = docker_veth::waiting(self.netlink(), self.bridge).await?;
 
-            // Wait until the veth is up, because that is the last thing Docker does to the host end.
+            // Wait until the veth is up, because that is the last thing Docker does to the host
+            // end.
             let new_veth = waiting
                 .into_iter()
                 .find(|veth| veth.up && !self.earlier_veths.contains(&veth.index));
@@ -395,8 +402,8 @@ impl VethAdoption {
             }
         }
 
-        // The owner isn't among the starting containers: it is already running, or an older engine created its
-        // namespace in the meantime. Search all of Docker's namespaces.
+        // The owner isn't among the starting containers: it is already running, or an older engine
+        // created its namespace in the meantime. Search all of Docker's namespaces.
         let root = self.data_root.clone();
         for (id, path) in spawn_blocking(move || starting::namespaces(&root)).await?? {
             if let Ok(ns) = Netns::open_below(Path::new(HOST_ROOT), &path)

@@ -97,8 +97,8 @@ impl EngineFollower {
         self.check_now.notify_one();
     }
 
-    /// Periodically checks the engine and its network `weave`. This also detects a hanging engine: an idle
-    /// event stream looks normal, but a request runs into its time limit.
+    /// Periodically checks the engine and its network `weave`. This also detects a hanging engine:
+    /// an idle event stream looks normal, but a request runs into its time limit.
     async fn keep_network(
         &self,
         mut keeper: Option<WeaveNetworkKeeper>,

@@ -18,8 +18,8 @@ pub(crate) struct TrackerMessage {
     pub(crate) reply: Option<(CallId, oneshot::Sender<CallAnswer>)>,
 }
 
-/// Queue of the tracker's task. It can be unbounded, because that task only ever waits for the node's
-/// queue, and when that is full the senders are blocked as well.
+/// Queue of the tracker's task. It can be unbounded, because that task only ever waits for the
+/// node's queue, and when that is full the senders are blocked as well.
 pub(crate) type Inbox = mpsc::UnboundedReceiver<TrackerMessage>;
 
 /// Sender of events. Clones share the queue.

@@ -1,9 +1,9 @@
 //! Carries out what the [`ContainerTracker`] decides about Docker's containers.
 //!
-//! One task, `Lifecycle`, owns the tracker. The engine's events (`follow`), the plugin's calls and the
-//! API proxy reach it through a `LifecycleHandle`. A *start* sets up a new endpoint's network before
-//! the container runs, and an *update* reconciles a container with what Docker reports. Each of their
-//! steps runs in its own task, so a slow container doesn't delay the others.
+//! One task, `Lifecycle`, owns the tracker. The engine's events (`follow`), the plugin's calls and
+//! the API proxy reach it through a `LifecycleHandle`. A *start* sets up a new endpoint's network
+//! before the container runs, and an *update* reconciles a container with what Docker reports. Each
+//! of their steps runs in its own task, so a slow container doesn't delay the others.
 
 mod adoption;
 mod follow;
@@ -183,7 +183,8 @@ pub(crate) struct Lifecycle {
 
 impl Lifecycle {
     pub(crate) fn new(host: Arc<DockerHost>) -> Self {
-        // Ignore a failure to load the saved containers. They can still be inspected once the API answers.
+        // Ignore a failure to load the saved containers. They can still be inspected once the API
+        // answers.
         let store = &host.endpoints.control().store;
         let saved = store
             .load_prefixed::<SavedContainer>(STORE_PREFIX)
@@ -430,8 +431,8 @@ fn scan_files(directories: BTreeMap<ContainerId, PathBuf>, earlier: &WriteTimes)
     }
 }
 
-/// Describes a running container from the engine's files instead of the API. The files don't include
-/// the image's settings, so those are taken from `saved`.
+/// Describes a running container from the engine's files instead of the API. The files don't
+/// include the image's settings, so those are taken from `saved`.
 async fn read_running(id: ContainerId, saved: SavedContainer) -> Option<crate::DockerContainer> {
     let directory = saved.directory?;
     let read = spawn_blocking(move || internals::running_container(&id, &directory));

@@ -30,11 +30,11 @@ use crate::plugin::finishing::{self, FinishingTrigger};
 use crate::plugin::options::DockerNetworkRecord;
 use crate::{DockerContainer, availability, lookup};
 
-/// Interval at which an older engine's progress is checked. It is short because the container's first
-/// process starts only about 0.1 s after the engine has finished the network setup.
+/// Interval at which an older engine's progress is checked. It is short because the container's
+/// first process starts only about 0.1 s after the engine has finished the network setup.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Time limit for waiting for a container's interfaces. After that, they are handled when the running
-/// container is first inspected.
+/// Time limit for waiting for a container's interfaces. After that, they are handled when the
+/// running container is first inspected.
 const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// State that is shared by the steps of one start.
@@ -51,8 +51,8 @@ pub(super) struct StartJob {
     /// Namespaces that were found through the container's processes, before Docker mounted one.
     unmounted: Vec<Netns>,
     delay: Option<Arc<StartDelay>>,
-    /// Indices of Docker's interfaces that got their filters while still on the host. An interface keeps
-    /// its index when it moves into the container.
+    /// Indices of Docker's interfaces that got their filters while still on the host. An interface
+    /// keeps its index when it moves into the container.
     filtered: BTreeSet<u32>,
     has_guard: bool,
     /// `None` unless the network is a named one.
@@ -88,8 +88,8 @@ impl StartJob {
         let endpoint = request.endpoint.clone();
 
         Self {
-            // Assume that the container has a guard, because any address request on this network may have
-            // installed one.
+            // Assume that the container has a guard, because any address request on this network
+            // may have installed one.
             has_guard: host.may_have_rules(),
             adoption: Some(VethAdoption::new(Arc::clone(&host), request)),
             ..Self::new(host, endpoint)
@@ -176,8 +176,8 @@ impl StartJob {
     }
 
     fn mounted_namespace(&self) -> Option<Netns> {
-        // Open the path below the host's root. The daemon's service has its own mount namespace, in which
-        // Docker's mounts only appear if the host shares them.
+        // Open the path below the host's root. The daemon's service has its own mount namespace, in
+        // which Docker's mounts only appear if the host shares them.
         Netns::open_below(Path::new(HOST_ROOT), &self.namespace_path).ok()
     }
 
@@ -205,8 +205,8 @@ impl StartJob {
                 .await?;
         let container = Arc::clone(self.container.insert(Arc::new(container)));
 
-        // Searching for the namespace reads all of `/proc`, so only do it if the container may have rules.
-        // Other containers can start without it.
+        // Searching for the namespace reads all of `/proc`, so only do it if the container may have
+        // rules. Other containers can start without it.
         let may_be_restricted = container.is_sandbox() || self.host.may_have_rules();
         let has_namespace = may_be_restricted && !self.namespaces().await.is_empty();
 
@@ -257,8 +257,8 @@ impl StartJob {
         let address = self.adoption()?.address().addr.into();
         container.has_small_pool = self.host.networks.is_in_small_pool(address);
 
-        // Correct the hosts file first. Docker may be waiting for this port, and would then start the
-        // container's first process right after the adoption.
+        // Correct the hosts file first. Docker may be waiting for this port, and would then start
+        // the container's first process right after the adoption.
         self.correct_hosts();
 
         self.adoption()?.adopt(container).await
@@ -299,8 +299,9 @@ impl StartJob {
         Ok(StartOutcome::Labelled(restriction))
     }
 
-    /// Installs the container's guard, which blocks its traffic until its rules are in place. Network policy
-    /// takes over the guard as soon as the port leads into the container's namespace.
+    /// Installs the container's guard, which blocks its traffic until its rules are in place.
+    /// Network policy takes over the guard as soon as the port leads into the container's
+    /// namespace.
     async fn guard(&mut self) -> Result<()> {
         let namespaces = self.namespaces().await;
         ensure!(
@@ -325,8 +326,8 @@ impl StartJob {
         Ok(())
     }
 
-    /// Waits until the engine opens the leased namespace file, or has moved the interface. Fails if the
-    /// engine gives up first, for example because a published port is taken.
+    /// Waits until the engine opens the leased namespace file, or has moved the interface. Fails if
+    /// the engine gives up first, for example because a published port is taken.
     async fn wait_for_engine(&self) -> Result<()> {
         let delay = self.delay.as_ref().context("the engine is not delayed")?;
 
@@ -361,8 +362,8 @@ impl StartJob {
     }
 
     async fn serve_dns(&mut self) {
-        // If the container has several namespaces, only Docker's mount shows which one needs the DNS server.
-        // Skip it for now, as a later step tries again.
+        // If the container has several namespaces, only Docker's mount shows which one needs the
+        // DNS server. Skip it for now, as a later step tries again.
         let Ok([ns]) = <[Netns; 1]>::try_from(self.namespaces().await) else {
             return;
         };

@@ -78,8 +78,8 @@ impl From<NoEngine> for StepError {
 }
 
 impl StepError {
-    /// Classifies the error for the tracker. `is_awaited` is whether the container's command is waiting
-    /// for the failed step.
+    /// Classifies the error for the tracker. `is_awaited` is whether the container's command is
+    /// waiting for the failed step.
     fn into_failure(self, is_awaited: bool) -> UpdateFailure {
         let kind = match &self {
             Self::Interface(Error::Container(ContainerError::NoDocker { reason, .. })) => {
@@ -88,7 +88,8 @@ impl StepError {
                     reason: reason.clone(),
                 };
             }
-            // Don't treat the container as stranded: the next attempt, or the next daemon, will attach it.
+            // Don't treat the container as stranded: the next attempt, or the next daemon, will
+            // attach it.
             Self::Interface(error) if error.is_cancelled() || error.is_stopping() => {
                 FailureKind::Other
             }
@@ -112,7 +113,8 @@ pub(super) struct UpdateJob {
     found: Option<Arc<DockerContainer>>,
     /// The container's network namespace, unless its process has exited.
     opened: Option<Arc<Container>>,
-    /// IDs of the container's endpoints that have a weave interface or are about to get one, by network name.
+    /// IDs of the container's endpoints that have a weave interface or are about to get one, by
+    /// network name.
     ours: BTreeMap<String, EndpointId>,
 }
 
@@ -224,7 +226,8 @@ impl UpdateJob {
         self.ours = self.endpoints_with_record(&found).await;
         self.opened = match found.open(self.id.as_str()) {
             Ok(opened) => Some(Arc::new(opened)),
-            // The process has exited although the engine says that it runs, as a busy engine is slow to notice.
+            // The process has exited although the engine says that it runs, as a busy engine is
+            // slow to notice.
             Err(
                 ContainerError::Died(_)
                 | ContainerError::NotRunning(_)
@@ -267,8 +270,9 @@ impl UpdateJob {
         })))
     }
 
-    /// Returns whether Docker would restart an exited sandbox (a container with the label `weave.egress`)
-    /// without weave confining it. This matters for one that exits at once, which is never seen running.
+    /// Returns whether Docker would restart an exited sandbox (a container with the label
+    /// `weave.egress`) without weave confining it. This matters for one that exits at once, which
+    /// is never seen running.
     fn would_escape(&self, found: &DockerContainer) -> bool {
         let is_confined_at_start = found.network_mode == "none"
             || found.waits_for_weave()
@@ -334,7 +338,8 @@ impl UpdateJob {
             }
         }
 
-        // Compare the MAC address too, as the IP address may have been reassigned since the inspection.
+        // Compare the MAC address too, as the IP address may have been reassigned since the
+        // inspection.
         let id = docker_veth::endpoint_id(endpoint.address?);
         let port = plugin_pair::port(&id);
         let records = self
@@ -428,8 +433,8 @@ impl UpdateJob {
         Ok(())
     }
 
-    /// Returns the container's key among the clients of WeaveDNS. It has a prefix, because the bare ID is
-    /// already the key of one of the container's interfaces.
+    /// Returns the container's key among the clients of WeaveDNS. It has a prefix, because the bare
+    /// ID is already the key of one of the container's interfaces.
     fn client_key(&self) -> String {
         format!("docker:{}", self.id)
     }
@@ -494,8 +499,8 @@ impl UpdateJob {
             .serve(key, self.opened()?.ns.clone(), client)
             .await;
 
-        // A container created with `weave dns-args` uses the DNS server on the host, so a failure to serve DNS
-        // inside it is not a problem.
+        // A container created with `weave dns-args` uses the DNS server on the host, so a failure
+        // to serve DNS inside it is not a problem.
         let on_host = self.endpoints().control().dns_address();
         let servers = &self.found()?.dns;
         let asks_host = on_host.is_some_and(|server| servers.contains(&server.ip().to_string()));
@@ -528,7 +533,8 @@ impl UpdateJob {
         let opened = self.host.open_gateway(address).await;
         opened.map_err(|error| StepError::Engine(format!("{error:#}")))?;
 
-        // Take the network's lock, so that a start that is still in progress can't mistake a later veth for this one.
+        // Take the network's lock, so that a start that is still in progress can't mistake a later
+        // veth for this one.
         let _turn = adoption::take_turn(self.endpoints(), address).await;
         let waiting =
             docker_veth::waiting_for(self.endpoints().netlink(), address, &self.opened()?.ns)
@@ -633,8 +639,8 @@ impl UpdateJob {
         let slot = self.endpoints().lock(found.id.as_str()).await;
         let has_port = slot.port().await?.is_some();
 
-        // Reuse the record of a `weave attach`, which applies to every run of the container. Don't reuse the
-        // proxy's record, because its options are read again for each run.
+        // Reuse the record of a `weave attach`, which applies to every run of the container. Don't
+        // reuse the proxy's record, because its options are read again for each run.
         let earlier = slot.record().filter(|earlier| {
             earlier.runtime == Runtime::Docker || (has_port && requested.is_none())
         });
@@ -653,8 +659,8 @@ impl UpdateJob {
         let request = InterfaceRequest {
             wanted: words.iter().map(|(_, wanted)| wanted.clone()).collect(),
             is_from_image: found.inherits_addresses(),
-            // Wait without a time limit, because scripts written for Weave Net start containers before the other
-            // hosts are up.
+            // Wait without a time limit, because scripts written for Weave Net start containers
+            // before the other hosts are up.
             timeout: None,
             ..record.into()
         };
@@ -741,7 +747,8 @@ impl UpdateJob {
             .dns_names
             .extend(self.dns_names(found, endpoint));
 
-        // The container is already running, so an invalid label can't prevent its start. Report it instead.
+        // The container is already running, so an invalid label can't prevent its start. Report it
+        // instead.
         let limited = found
             .bandwidth()
             .map(|limits| record.container.limits = limits);
@@ -773,8 +780,8 @@ impl UpdateJob {
         };
         let mut all: Vec<String> = names(found, endpoint, domain).into_iter().collect();
 
-        // On a named network, register the host name even if it has a domain. The default network only does that
-        // for names in the local domain.
+        // On a named network, register the host name even if it has a domain. The default network
+        // only does that for names in the local domain.
         if let Some(hostname) = &found.hostname
             && self.is_on_named_network(endpoint)
         {

@@ -68,8 +68,8 @@ pub(crate) trait PluginBackend: Clone + Send + Sync + 'static {
         std::future::ready(Ok(false))
     }
 
-    /// Returns whether the address is already assigned to an interface or another owner on this host.
-    /// [`Self::claim`] only detects conflicts with other hosts.
+    /// Returns whether the address is already assigned to an interface or another owner on this
+    /// host. [`Self::claim`] only detects conflicts with other hosts.
     fn is_in_use(&self, _: Address) -> impl Future<Output = Result<bool, PluginRefusal>> + Send {
         std::future::ready(Ok(false))
     }
@@ -94,7 +94,8 @@ pub(crate) trait PluginBackend: Clone + Send + Sync + 'static {
     fn release(&self, addr: Address) -> impl Future<Output = Result<(), PluginRefusal>> + Send;
 
     /// Creates a container interface and returns its MAC address. The arguments are the name of its
-    /// host end, the MAC address if one was requested, and the IP addresses that Docker will assign.
+    /// host end, the MAC address if one was requested, and the IP addresses that Docker will
+    /// assign.
     fn create_port(
         &self,
         _: String,
@@ -207,8 +208,8 @@ impl PluginBackend for Endpoints {
             return Ok(true);
         }
 
-        // An address that was allocated without a container ID is recorded with itself as the owner.
-        // If no interface has it, it is left over from a crash of Docker and counts as free.
+        // An address that was allocated without a container ID is recorded with itself as the
+        // owner. If no interface has it, it is left over from a crash of Docker and counts as free.
         let anonymous = OwnerId::from(ip.to_string());
         let owners = self.control().owners().await.map_err(Error::from)?;
         let mut others = owners.iter().filter(|(owner, _)| *owner != anonymous);

@@ -117,8 +117,8 @@ impl Backlog {
 /// none of Docker's records.
 #[derive(Default)]
 pub(crate) struct ContainerRestarter {
-    /// Number of start attempts, by container ID. This map also remembers which containers to retry,
-    /// because a failed attempt overwrites the error message that identified the container.
+    /// Number of start attempts, by container ID. This map also remembers which containers to
+    /// retry, because a failed attempt overwrites the error message that identified the container.
     attempts: BTreeMap<ContainerId, u32>,
 }
 
@@ -204,8 +204,8 @@ async fn list_failed(host: &EngineUrl) -> Result<Vec<FailedContainer>, DockerErr
             failed.push(FailedContainer {
                 id: container.id,
                 name: container.name,
-                // Docker's plugin calls don't name the container, so the only way to recognize a refused one
-                // is the error text that Docker has saved.
+                // Docker's plugin calls don't name the container, so the only way to recognize a
+                // refused one is the error text that Docker has saved.
                 was_refused: error.contains(UNAVAILABLE_CODE),
                 was_interrupted: error.contains(weave_container_net::plugin_pair::GUEST_END),
                 parent: text_at(&details, "/HostConfig/NetworkMode")

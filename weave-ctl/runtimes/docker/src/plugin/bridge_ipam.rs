@@ -26,7 +26,8 @@ use super::server::PluginRequest;
 /// Option of `RequestAddress` that contains the endpoint's MAC address. It is absent when Docker
 /// requests a gateway or an auxiliary address.
 const MAC_OPTION: &str = "com.docker.network.endpoint.macaddress";
-/// Prefix of an IPv6 pool's ID. The rest of the ID is the IPv4 subnet that the pool is derived from.
+/// Prefix of an IPv6 pool's ID. The rest of the ID is the IPv4 subnet that the pool is derived
+/// from.
 const IPV6_POOL: &str = "weaveimplied-";
 
 /// IPv4 address, with the pool that it is from.
@@ -102,8 +103,8 @@ impl<B: PluginBackend> Plugin<B> {
             return Err(PluginRefusal::UnfitSubnet(subnet));
         }
 
-        // A saved network with this pool may no longer exist, if weave missed its removal. Check with
-        // Docker before reporting a conflict.
+        // A saved network with this pool may no longer exist, if weave missed its removal. Check
+        // with Docker before reporting a conflict.
         if !self.networks.with_pool(pool).is_empty() {
             self.forget_removed().await;
         }
@@ -185,8 +186,8 @@ impl<B: PluginBackend> Plugin<B> {
         let pool = self.bridge_pool(&request.pool_id)?;
         match mac {
             Some(mac) => self.request_for_endpoint(pool, &request.address, mac).await,
-            // Without a MAC address, this is a request for the gateway or an auxiliary address. All hosts
-            // request the same ones, so don't claim them; allocations skip them instead.
+            // Without a MAC address, this is a request for the gateway or an auxiliary address. All
+            // hosts request the same ones, so don't claim them; allocations skip them instead.
             None => within(pool.subnet(), wanted),
         }
     }
@@ -212,8 +213,8 @@ impl<B: PluginBackend> Plugin<B> {
             Err(refusal) => refusal,
         };
 
-        // After this error Docker abandons the endpoint without releasing its IPv4 address. Clean up
-        // here, or the network's next endpoint would wait for a veth that never appears.
+        // After this error Docker abandons the endpoint without releasing its IPv4 address. Clean
+        // up here, or the network's next endpoint would wait for a veth that never appears.
         let _ = self.end_endpoint(pool, addr.into()).await;
         Err(refusal)
     }
@@ -258,8 +259,8 @@ impl<B: PluginBackend> Plugin<B> {
             None => PluginRefusal::NotRunning,
         };
 
-        // Docker never received this address, so it won't release it. Release it here, and report the
-        // original error even if that fails.
+        // Docker never received this address, so it won't release it. Release it here, and report
+        // the original error even if that fails.
         let _ = self.release_address(pool, address.ip()).await;
         Err(refusal)
     }
@@ -283,8 +284,8 @@ impl<B: PluginBackend> Plugin<B> {
             return Ok(());
         };
 
-        // Docker has already deleted the veth. This call is the only notice that the endpoint is gone,
-        // so clean up the whole endpoint.
+        // Docker has already deleted the veth. This call is the only notice that the endpoint is
+        // gone, so clean up the whole endpoint.
         self.end_endpoint(self.bridge_pool(&request.pool_id)?, address)
             .await
     }
@@ -299,8 +300,8 @@ impl<B: PluginBackend> Plugin<B> {
         self.leave(&endpoint).await;
         self.delete_endpoint(&endpoint).await;
 
-        // Ignore the allocator's errors: when Docker fails to create a network, it also releases the
-        // gateway and auxiliary addresses, which were never allocated.
+        // Ignore the allocator's errors: when Docker fails to create a network, it also releases
+        // the gateway and auxiliary addresses, which were never allocated.
         match self.release_address(pool, address.into()).await {
             Err(PluginRefusal::Allocator(_)) => Ok(()),
             released => released,

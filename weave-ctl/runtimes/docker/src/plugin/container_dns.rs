@@ -1,18 +1,19 @@
 //! DNS redirection for containers on Docker networks of the weave drivers: runs a WeaveDNS server
 //! in each container's network namespace, which answers in place of Docker's embedded DNS server.
 //!
-//! Such containers query Docker's embedded DNS server at 127.0.0.11, which knows only the containers
-//! of its own engine. `ContainerDns` redirects their queries to WeaveDNS, which forwards unknown
-//! names to Docker's server. These are names on the container's other networks, and also Internet
-//! names unless the host's resolvers can be queried directly (control.md 2.5). When the daemon
-//! exits, the standby process keeps the sockets and the redirection alive. If there is no standby
-//! process, containers reach Docker's server directly again.
+//! Such containers query Docker's embedded DNS server at 127.0.0.11, which knows only the
+//! containers of its own engine. `ContainerDns` redirects their queries to WeaveDNS, which forwards
+//! unknown names to Docker's server. These are names on the container's other networks, and also
+//! Internet names unless the host's resolvers can be queried directly (control.md 2.5). When the
+//! daemon exits, the standby process keeps the sockets and the redirection alive. If there is no
+//! standby process, containers reach Docker's server directly again.
 //!
 //! The daemon's own threads serve all containers. Each container costs six file descriptors: the
 //! UDP socket, the TCP socket and the redirection, each with a copy for the next daemon.
 //!
-//! A network namespace has a single server for all its endpoints, which runs until the last endpoint
-//! leaves. If the kernel turns out not to support the redirection, no further servers are started.
+//! A network namespace has a single server for all its endpoints, which runs until the last
+//! endpoint leaves. If the kernel turns out not to support the redirection, no further servers are
+//! started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -93,8 +94,8 @@ impl RedirectedServer {
                 |key, _| matches!(key, SocketKey::Container(inode, _) if *inode == netns.ino),
             );
 
-            // Closing the last copy of the socket takes the kernel about 25 ms. Report completion first, so
-            // that Docker doesn't have to wait.
+            // Closing the last copy of the socket takes the kernel about 25 ms. Report completion
+            // first, so that Docker doesn't have to wait.
             let _ = end.send(());
             drop(redirect);
         });
@@ -138,8 +139,8 @@ impl ContainerDns {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Serves DNS in a container's network namespace until its last endpoint leaves. Returns as soon as
-    /// queries are being redirected.
+    /// Serves DNS in a container's network namespace until its last endpoint leaves. Returns as
+    /// soon as queries are being redirected.
     pub(crate) async fn serve(
         &self,
         endpoint: &str,
@@ -202,7 +203,8 @@ impl ContainerDns {
     fn server_started(&self, id: NetnsId, started: io::Result<RedirectedServer>) {
         let mut state = self.state();
 
-        // If a container leaves and joins again quickly, two servers are started. Keep only the first.
+        // If a container leaves and joins again quickly, two servers are started. Keep only the
+        // first.
         let container = state.containers.get_mut(&id);
         let Some(container) = container.filter(|container| container.server.is_none()) else {
             return;
@@ -229,8 +231,8 @@ impl ContainerDns {
         state.unsupported |= is_unsupported;
     }
 
-    /// Prepares for the daemon's exit, after which queries go to Docker's server. Installs a filter in
-    /// each container that blocks names which Docker could resolve to the wrong container.
+    /// Prepares for the daemon's exit, after which queries go to Docker's server. Installs a filter
+    /// in each container that blocks names which Docker could resolve to the wrong container.
     pub(crate) fn leave_guards(&self) {
         for container in self.state().containers.values() {
             if let Some((RedirectedServer { redirect, .. }, dns)) =
@@ -307,8 +309,9 @@ impl ContainerDns {
                 .collect();
             wanted.extend(self.state().containers.keys().map(|netns| netns.ino));
 
-            // The previous daemon may have exited before it recorded a container's namespace. Such sockets
-            // are claimed soon after startup, so release only those that stay unclaimed for a while.
+            // The previous daemon may have exited before it recorded a container's namespace. Such
+            // sockets are claimed soon after startup, so release only those that stay unclaimed for
+            // a while.
             let abandoned = weave_sockets::release(|key: &SocketKey, unclaimed| {
                 matches!(key, SocketKey::Container(inode, _) if !wanted.contains(inode))
                     && (!will_serve || unclaimed >= CLEANUP_INTERVAL)
@@ -509,8 +512,8 @@ mod tests {
         );
     }
 
-    /// Docker's server doesn't separate Compose projects. If another project's container starts while a
-    /// forwarded query is in flight, Docker's answer must not reach the client.
+    /// Docker's server doesn't separate Compose projects. If another project's container starts
+    /// while a forwarded query is in flight, Docker's answer must not reach the client.
     #[tokio::test]
     #[ignore = "needs root"]
     async fn docker_cannot_answer_with_a_container_that_has_started_meanwhile() {

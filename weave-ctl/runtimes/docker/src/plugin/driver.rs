@@ -1,8 +1,9 @@
 //! Docker network driver: creates networks and endpoints, and connects containers to them
 //! (control.md 4.9, 4.10).
 //!
-//! `Plugin` contains the state that all drivers share, and has one method for each call of the driver
-//! protocol. A `NetworkDriver` describes one of the sockets at which Docker finds the plugin.
+//! `Plugin` contains the state that all drivers share, and has one method for each call of the
+//! driver protocol. A `NetworkDriver` describes one of the sockets at which Docker finds the
+//! plugin.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -134,8 +135,9 @@ pub struct Plugin<B> {
     pub drivers: Vec<String>,
     /// Networks with their options.
     pub networks: Arc<DockerNetworkStore>,
-    /// Set if Docker itself runs this plugin (a managed or "v2" plugin), in which case it decides for
-    /// all networks whether they get a multicast route. If `None`, each network has its own option.
+    /// Set if Docker itself runs this plugin (a managed or "v2" plugin), in which case it decides
+    /// for all networks whether they get a multicast route. If `None`, each network has its own
+    /// option.
     pub v2_multicast: Option<bool>,
     /// Access to container management in the daemon; `None` in the standby process.
     pub(crate) containers: Option<ContainerServices>,
@@ -156,8 +158,8 @@ impl<B: PluginBackend> Plugin<B> {
         Ok(self.docker.as_ref().ok_or(NoEngine)?)
     }
 
-    /// Carries out the removals that the standby process reported to Docker as done while the daemon
-    /// was unavailable.
+    /// Carries out the removals that the standby process reported to Docker as done while the
+    /// daemon was unavailable.
     pub(crate) async fn catch_up(&self) {
         if B::STANDBY {
             return;
@@ -189,8 +191,8 @@ impl<B: PluginBackend> Plugin<B> {
             None => options::multicast_of_request(request.options.as_ref())?,
         };
 
-        // Skip subnets from Docker's `null` IPAM driver. It assigns no addresses, and reports 0.0.0.0/0
-        // as a placeholder.
+        // Skip subnets from Docker's `null` IPAM driver. It assigns no addresses, and reports
+        // 0.0.0.0/0 as a placeholder.
         let subnets: Vec<_> = request
             .ipv4_data
             .iter()
@@ -326,8 +328,8 @@ impl<B: PluginBackend> Plugin<B> {
         Ok(answer.await.ok_or(PluginRefusal::NotRunning)??)
     }
 
-    /// Handles `Join`. Docker names the interface by appending a number to `DstPrefix`. As the response
-    /// has no gateway, Docker also adds an interface of its own for the default route.
+    /// Handles `Join`. Docker names the interface by appending a number to `DstPrefix`. As the
+    /// response has no gateway, Docker also adds an interface of its own for the default route.
     pub(super) async fn join(&self, request: &PluginRequest) -> Result<Value, PluginRefusal> {
         let admission = self.admit(request).await?;
 
@@ -362,7 +364,8 @@ impl<B: PluginBackend> Plugin<B> {
         }
     }
 
-    /// Returns whether a network needs a multicast route. Looks up unknown networks in Docker's API.
+    /// Returns whether a network needs a multicast route. Looks up unknown networks in Docker's
+    /// API.
     async fn multicast(&self, network: &DockerNetworkId) -> Result<bool, PluginRefusal> {
         if let Some(multicast) = self.v2_multicast {
             return Ok(multicast);
@@ -375,8 +378,9 @@ impl<B: PluginBackend> Plugin<B> {
             }
         }
 
-        // The network may still be unknown, because Docker's API doesn't answer while Docker starts.
-        // Add the route in that case: a needless route does less harm than failing the container.
+        // The network may still be unknown, because Docker's API doesn't answer while Docker
+        // starts. Add the route in that case: a needless route does less harm than failing the
+        // container.
         let known = self.networks.get(network);
         Ok(known.is_none_or(|known| known.multicast.unwrap_or(known.held.is_some())))
     }

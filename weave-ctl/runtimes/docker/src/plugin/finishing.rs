@@ -69,9 +69,9 @@ pub(crate) async fn complete(
     Ok(())
 }
 
-/// Restricts the container with the full ID `id` to the addresses that Docker has recorded for it on
-/// `docker_gwbridge`. These replace the addresses that were read from inside the container while it
-/// was starting.
+/// Restricts the container with the full ID `id` to the addresses that Docker has recorded for it
+/// on `docker_gwbridge`. These replace the addresses that were read from inside the container while
+/// it was starting.
 pub(crate) async fn confine(
     host: &DockerHost,
     id: &ContainerId,

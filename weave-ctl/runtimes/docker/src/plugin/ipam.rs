@@ -78,8 +78,8 @@ impl fmt::Display for AddressPool {
 }
 
 impl AddressPool {
-    /// Parses the pool in a `RequestPool` call. Uses `default` or `default6` if the request names no
-    /// subnet.
+    /// Parses the pool in a `RequestPool` call. Uses `default` or `default6` if the request names
+    /// no subnet.
     pub(super) fn from_request(
         request: &PluginRequest,
         default: Cidr,
@@ -133,8 +133,8 @@ impl AddressPool {
         }
     }
 
-    /// Converts an address of the pool to the IPv4 address that the allocator tracks for it, if there
-    /// is one.
+    /// Converts an address of the pool to the IPv4 address that the allocator tracks for it, if
+    /// there is one.
     fn to_allocator(self, ip: IpAddr) -> Option<Address> {
         match (self, ip) {
             (Self::V4(..), IpAddr::V4(ip)) => Some(ip.into()),
@@ -215,8 +215,8 @@ impl<B: PluginBackend> Plugin<B> {
         }
 
         let wanted = parse_address(wanted)?;
-        // While Docker creates the network, it requests the gateway and auxiliary addresses. All hosts
-        // request the same ones, so don't claim them; allocations skip them instead.
+        // While Docker creates the network, it requests the gateway and auxiliary addresses. All
+        // hosts request the same ones, so don't claim them; allocations skip them instead.
         if let Some(IpAddr::V4(ip)) = wanted
             && self.is_creating(pool)
         {
@@ -241,8 +241,8 @@ impl<B: PluginBackend> Plugin<B> {
         self.promise(pool, ip).await
     }
 
-    /// Takes any free address of a pool. The allocator treats an `ip_range` as a subnet and never hands
-    /// out its first or last address, so this method claims those two explicitly.
+    /// Takes any free address of a pool. The allocator treats an `ip_range` as a subnet and never
+    /// hands out its first or last address, so this method claims those two explicitly.
     async fn take_any(
         &self,
         pool: AddressPool,
@@ -306,7 +306,8 @@ impl<B: PluginBackend> Plugin<B> {
         claimed
     }
 
-    /// Registers this host as a user of the named network that the pool belongs to, if there is one.
+    /// Registers this host as a user of the named network that the pool belongs to, if there is
+    /// one.
     async fn hold_pool(&self, pool: AddressPool) -> Result<(), PluginRefusal> {
         let is_named =
             matches!(pool, AddressPool::V4(subnet, _) if self.backend.networks().admits(subnet));
@@ -328,8 +329,8 @@ impl<B: PluginBackend> Plugin<B> {
         outcome
     }
 
-    /// Returns the pool's gateway and auxiliary addresses. No container may get them, and the allocator
-    /// has no record of them.
+    /// Returns the pool's gateway and auxiliary addresses. No container may get them, and the
+    /// allocator has no record of them.
     fn reserved(&self, pool: AddressPool) -> BTreeSet<Address> {
         let networks = self.networks.with_pool(pool).into_values();
 
@@ -367,8 +368,8 @@ impl<B: PluginBackend> Plugin<B> {
                     self.docker.as_ref(),
                 )
                 .await?;
-            // Another request may be about to claim this address without the allocator knowing yet. In that
-            // case, allocate again.
+            // Another request may be about to claim this address without the allocator knowing yet.
+            // In that case, allocate again.
             if self.promised.add(address.ip()) {
                 return Ok(address);
             }

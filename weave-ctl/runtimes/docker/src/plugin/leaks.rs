@@ -27,8 +27,8 @@ const GRACE: Duration = Duration::from_secs(30);
 pub(super) struct UnusedAddresses(BTreeMap<Ipv4Addr, Instant>);
 
 impl UnusedAddresses {
-    /// Updates the set to `unused`, then removes and returns the addresses that have been unused for
-    /// the whole grace period.
+    /// Updates the set to `unused`, then removes and returns the addresses that have been unused
+    /// for the whole grace period.
     fn update(&mut self, unused: BTreeSet<Ipv4Addr>, now: Instant) -> Vec<Ipv4Addr> {
         self.0.retain(|address, _| unused.contains(address));
         for address in unused {
@@ -41,8 +41,8 @@ impl UnusedAddresses {
 }
 
 impl Plugin<Endpoints> {
-    /// Releases addresses that were allocated for Docker, but that neither its running `containers` nor
-    /// its networks have used during the grace period.
+    /// Releases addresses that were allocated for Docker, but that neither its running `containers`
+    /// nor its networks have used during the grace period.
     pub(super) async fn release_leaked(
         &self,
         containers: &[Value],

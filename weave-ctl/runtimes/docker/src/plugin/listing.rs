@@ -46,9 +46,9 @@ pub(super) async fn list(host: &EngineUrl) -> Result<Vec<ListedDockerNetwork>, D
     client::get(host, "/networks").await
 }
 
-/// Returns a warning about plain bridge networks that should be on weave. That applies if `is_named`
-/// accepts a bridge's name, as on a host where `weave compose setup` was never run, or if the bridge
-/// was added to a project after that command.
+/// Returns a warning about plain bridge networks that should be on weave. That applies if
+/// `is_named` accepts a bridge's name, as on a host where `weave compose setup` was never run, or
+/// if the bridge was added to a project after that command.
 pub(super) fn local_bridges(
     listed: &[ListedDockerNetwork],
     drivers: &[String],
@@ -78,8 +78,8 @@ fn cidr(value: &Value) -> Option<Cidr> {
     value.as_str()?.parse().ok()
 }
 
-/// Returns whether Docker, and not the user, chose the subnet of an IPAM configuration. `info` is the
-/// engine's `/info` response.
+/// Returns whether Docker, and not the user, chose the subnet of an IPAM configuration. `info` is
+/// the engine's `/info` response.
 ///
 /// Docker doesn't record who chose a subnet. But a new network lists a gateway only if Docker chose
 /// the subnet, or if the user gave both subnet and gateway.
@@ -110,14 +110,14 @@ fn is_from_pool(subnet: Cidr, base: Option<Cidr>, size: Option<u64>) -> bool {
 }
 
 impl ListedDockerNetwork {
-    /// Returns whether the network uses one of `drivers`, or is a bridge whose IPAM driver is the first
-    /// of them.
+    /// Returns whether the network uses one of `drivers`, or is a bridge whose IPAM driver is the
+    /// first of them.
     pub(super) fn is_of(&self, drivers: &[String]) -> bool {
         (!self.driver.is_empty() && drivers.contains(&self.driver)) || self.is_bridge_of(drivers)
     }
 
-    /// Returns whether the network belongs to a Compose project that is set up for weave, but still uses
-    /// Docker's default IPAM driver.
+    /// Returns whether the network belongs to a Compose project that is set up for weave, but still
+    /// uses Docker's default IPAM driver.
     fn is_new_in_project(&self) -> bool {
         let project = self
             .labels

@@ -139,8 +139,8 @@ pub(crate) enum PluginRefusal {
     /// Refusal of the allocator, worded as by Weave Net's plugin, which calls its daemon over HTTP.
     #[error("400 Bad Request: {0}\n")]
     Allocator(weave_endpoints::Error),
-    /// The allocator refused a user-chosen address on a named network. Unlike `Allocator`, this need not
-    /// keep Weave Net's wording, because no script depends on it.
+    /// The allocator refused a user-chosen address on a named network. Unlike `Allocator`, this
+    /// need not keep Weave Net's wording, because no script depends on it.
     #[error(
         "{0}. If 'weave ls' shows a container with this address, remove that one first, or choose another address"
     )]

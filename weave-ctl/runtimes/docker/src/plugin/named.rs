@@ -1,9 +1,9 @@
 //! Maps Docker networks to weave's named networks (control.md 4.9).
 //!
 //! Docker doesn't tell a plugin the name of a network, so the name is looked up in Docker's API.
-//! This host stays registered as a user (`NetworkHolder`) of a named network for as long as a Docker
-//! network has that name. That can be a bridge with weave's IPAM driver, or a network of Weave Net's
-//! drivers whose subnet is in the address pool for named networks.
+//! This host stays registered as a user (`NetworkHolder`) of a named network for as long as a
+//! Docker network has that name. That can be a bridge with weave's IPAM driver, or a network of
+//! Weave Net's drivers whose subnet is in the address pool for named networks.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -50,8 +50,8 @@ struct PoolOffer {
 #[derive(Default)]
 pub(crate) struct PendingNetworkChanges {
     offers: Mutex<Vec<PoolOffer>>,
-    /// Locked while registering for a named network and recording that, so that a concurrent release
-    /// cannot run between the two steps.
+    /// Locked while registering for a named network and recording that, so that a concurrent
+    /// release cannot run between the two steps.
     registration: tokio::sync::Mutex<()>,
 }
 
@@ -102,8 +102,8 @@ impl<B: PluginBackend> Plugin<B> {
                 return Err(PluginRefusal::NotRunning);
             }
 
-            // Docker rejects a subnet that overlaps one of the host's routes, and then asks again forever.
-            // Fail with a clear error instead.
+            // Docker rejects a subnet that overlaps one of the host's routes, and then asks again
+            // forever. Fail with a clear error instead.
             if routes::on_link()
                 .iter()
                 .any(|route| route.overlaps(default))
@@ -131,7 +131,8 @@ impl<B: PluginBackend> Plugin<B> {
         is_offered && self.networks.with_pool(pool).is_empty()
     }
 
-    /// Handles `ReleasePool`. If the network's creation failed, this also withdraws the pending offer.
+    /// Handles `ReleasePool`. If the network's creation failed, this also withdraws the pending
+    /// offer.
     pub(super) fn release_pool(&self, id: &str) {
         self.networks.forget_pool(id);
 
@@ -198,8 +199,8 @@ impl<B: PluginBackend> Plugin<B> {
         }
     }
 
-    /// Registers this host as a user of the named network that a Docker network represents, and returns
-    /// its subnet. Returns `None` if the Docker network is part of the default network.
+    /// Registers this host as a user of the named network that a Docker network represents, and
+    /// returns its subnet. Returns `None` if the Docker network is part of the default network.
     pub(super) async fn settle(&self, id: &DockerNetworkId) -> Result<Option<Cidr>, PluginRefusal> {
         if self
             .networks
@@ -243,15 +244,16 @@ impl<B: PluginBackend> Plugin<B> {
             ));
         }
 
-        // Older engines list the gateway only if the user specified it, so fall back to weave's choice.
+        // Older engines list the gateway only if the user specified it, so fall back to weave's
+        // choice.
         let gateway = known
             .gateway
             .unwrap_or_else(|| self.gateway_in(subnet).addr);
         Ok(GatewayChoice::At(gateway))
     }
 
-    /// Registers this host as a user of the named network that `known` describes, unless it already is
-    /// one, and returns the subnet.
+    /// Registers this host as a user of the named network that `known` describes, unless it already
+    /// is one, and returns the subnet.
     async fn register(
         &self,
         id: &DockerNetworkId,
@@ -277,8 +279,8 @@ impl<B: PluginBackend> Plugin<B> {
             return Ok(known.held);
         }
 
-        // Weave Net lets a Docker network share its subnet with containers that use `WEAVE_CIDR`. If
-        // there are such containers, leave the subnet in the default network.
+        // Weave Net lets a Docker network share its subnet with containers that use `WEAVE_CIDR`.
+        // If there are such containers, leave the subnet in the default network.
         if let Some(subnet) = subnet
             && known.kind == DockerNetworkKind::Named
             && known.held.is_none()
@@ -303,8 +305,8 @@ impl<B: PluginBackend> Plugin<B> {
         Ok(Some(subnet))
     }
 
-    /// Checks that these addresses put an endpoint on the network that its Docker network represents,
-    /// and on no other.
+    /// Checks that these addresses put an endpoint on the network that its Docker network
+    /// represents, and on no other.
     pub(super) async fn check_endpoint(
         &self,
         id: &DockerNetworkId,
@@ -382,14 +384,14 @@ impl<B: PluginBackend> Plugin<B> {
                 continue;
             }
 
-            // After Docker restarts, a subnet that the user specified looks the same as one that Docker
-            // chose. Assume the former for a network whose creation this plugin didn't see.
+            // After Docker restarts, a subnet that the user specified looks the same as one that
+            // Docker chose. Assume the former for a network whose creation this plugin didn't see.
             if described.kind == DockerNetworkKind::Duplicating {
                 described.kind = DockerNetworkKind::Foreign;
             }
 
-            // If any network was removed while the list was being fetched, it may have been this one. Don't
-            // add it back in that case.
+            // If any network was removed while the list was being fetched, it may have been this
+            // one. Don't add it back in that case.
             if self.networks.removals() == removals {
                 self.networks.add(&network.id, described);
             }
@@ -398,7 +400,8 @@ impl<B: PluginBackend> Plugin<B> {
         Ok(listed.into_iter().map(|network| network.id).collect())
     }
 
-    /// Deletes the saved networks that Docker no longer lists. Returns false if Docker doesn't answer.
+    /// Deletes the saved networks that Docker no longer lists. Returns false if Docker doesn't
+    /// answer.
     pub(super) async fn forget_removed(&self) -> bool {
         let asked = Instant::now();
         let before = self.networks.all();
@@ -416,7 +419,8 @@ impl<B: PluginBackend> Plugin<B> {
         true
     }
 
-    /// Keeps this host's registrations for named networks in sync with Docker's networks. Never returns.
+    /// Keeps this host's registrations for named networks in sync with Docker's networks. Never
+    /// returns.
     pub(crate) async fn follow_networks(&self) {
         loop {
             let asked = Instant::now();
@@ -446,8 +450,8 @@ impl<B: PluginBackend> Plugin<B> {
         }
     }
 
-    /// Registers all networks whose names are known, and reports the faulty ones to `doctor`. Returns
-    /// whether any network was refused.
+    /// Registers all networks whose names are known, and reports the faulty ones to `doctor`.
+    /// Returns whether any network was refused.
     async fn settle_all(&self) -> bool {
         let mut has_refusal = false;
 
@@ -463,8 +467,8 @@ impl<B: PluginBackend> Plugin<B> {
 
             let notice = match checked {
                 _ if self.networks.get(&id).is_none() => None,
-                // weave refuses to create an internal network inside the default network, but Weave Net may
-                // have created this one. Keep it working, and warn.
+                // weave refuses to create an internal network inside the default network, but Weave
+                // Net may have created this one. Keep it working, and warn.
                 Ok(None) if known.internal => Some(Notice::NotInternal(format!(
                     "Docker's network {name} is not isolated despite --internal, because it is a part of the default network"
                 ))),

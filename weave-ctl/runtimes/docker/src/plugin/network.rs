@@ -1,9 +1,10 @@
 //! Docker network `weave`, which the daemon creates and keeps (control.md 4.9, cli.md 4.15).
 //!
-//! A container refers to its network by ID, but Docker allows a network to be removed as soon as none
-//! of its containers is running. The stopped containers then cannot start, even if a new network has
-//! the same name. So `weave stop` keeps a network that any container refers to, and the daemon's
-//! `WeaveNetworkKeeper` reconnects stopped containers when their network has been replaced.
+//! A container refers to its network by ID, but Docker allows a network to be removed as soon as
+//! none of its containers is running. The stopped containers then cannot start, even if a new
+//! network has the same name. So `weave stop` keeps a network that any container refers to, and the
+//! daemon's `WeaveNetworkKeeper` reconnects stopped containers when their network has been
+//! replaced.
 
 pub mod named;
 
@@ -103,8 +104,9 @@ impl NetworkUser {
             .unwrap_or(self.id.as_str())
     }
 
-    /// Returns the container's settings for `network`, or for an earlier network with the same name.
-    /// Until the container first starts, Docker keys them by whichever name or ID prefix the user gave.
+    /// Returns the container's settings for `network`, or for an earlier network with the same
+    /// name. Until the container first starts, Docker keys them by whichever name or ID prefix the
+    /// user gave.
     fn endpoint(&self, network: &InspectedNetwork) -> Option<&Value> {
         let all = self.network_settings["Networks"].as_object()?;
 
@@ -169,8 +171,8 @@ async fn users(
     Ok(all)
 }
 
-/// File lock that is required to create or remove the network. `weave stop` holds it until the daemon
-/// has exited, so that the daemon cannot create the network again.
+/// File lock that is required to create or remove the network. `weave stop` holds it until the
+/// daemon has exited, so that the daemon cannot create the network again.
 #[derive(Debug)]
 pub struct NetworkLock(File);
 
@@ -197,8 +199,8 @@ impl NetworkLock {
 
 impl Drop for NetworkLock {
     fn drop(&mut self) {
-        // Unlock explicitly. Closing the file isn't enough, because a forked child shares it until it
-        // calls `exec`.
+        // Unlock explicitly. Closing the file isn't enough, because a forked child shares it until
+        // it calls `exec`.
         let _ = self.0.unlock();
     }
 }
@@ -241,8 +243,8 @@ impl WeaveNetworkKeeper {
 
     /// Creates the network if it is missing, and connects the containers of an earlier one to it.
     pub(crate) async fn reconcile(&mut self) -> Result<(), WeaveNetworkProblem> {
-        // Skip this round only if another process holds the lock. If the lock file cannot be created,
-        // as on a full disk, continue without it so that Docker still gets its network.
+        // Skip this round only if another process holds the lock. If the lock file cannot be
+        // created, as on a full disk, continue without it so that Docker still gets its network.
         let lock = NetworkLock::try_acquire(&self.run_dir);
         if matches!(lock, Ok(None)) {
             return Ok(());
@@ -269,9 +271,9 @@ impl WeaveNetworkKeeper {
             .map_or(Ok(()), |subnet| Err(WeaveNetworkProblem::Subnet(subnet)))
     }
 
-    /// Returns the network's subnet if weave or Weave Net created it for a different default subnet.
-    /// Returns `None` for a network with non-standard settings, which the user created and which is
-    /// never replaced.
+    /// Returns the network's subnet if weave or Weave Net created it for a different default
+    /// subnet. Returns `None` for a network with non-standard settings, which the user created and
+    /// which is never replaced.
     fn former_subnet(&self, network: &InspectedNetwork) -> Option<String> {
         let [config] = network.ipam["Config"].as_array()?.as_slice() else {
             return None;
@@ -286,8 +288,9 @@ impl WeaveNetworkKeeper {
         (is_standard && subnet != self.subnet.to_string()).then(|| subnet.to_owned())
     }
 
-    /// Returns whether to recreate the network with the current default subnet. This only happens when
-    /// the daemon starts; later, a network may look unused merely because a container is restarting.
+    /// Returns whether to recreate the network with the current default subnet. This only happens
+    /// when the daemon starts; later, a network may look unused merely because a container is
+    /// restarting.
     async fn should_replace(&self, network: &InspectedNetwork) -> Result<bool, DockerError> {
         if self.known.is_some()
             || self.former_subnet(network).is_none()

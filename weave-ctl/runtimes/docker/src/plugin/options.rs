@@ -26,12 +26,12 @@ pub const FILE_NAME: &str = "weave-networks.json";
 pub(crate) const MULTICAST: &str = "works.weave.multicast";
 /// Option that sets the MTU of a Docker bridge.
 pub const MTU: &str = "com.docker.network.driver.mtu";
-/// Option that lists the host interfaces which may send to a Docker bridge's containers. It must name
-/// the weave bridge, because frames between containers cross that.
+/// Option that lists the host interfaces which may send to a Docker bridge's containers. It must
+/// name the weave bridge, because frames between containers cross that.
 pub const TRUSTED_INTERFACES: &str = "com.docker.network.bridge.trusted_host_interfaces";
 /// Option with comma-separated addresses that are given only to containers that request them.
-/// Docker's allocator starts at the bottom of a subnet, so users assume that high addresses stay free.
-/// weave allocates from the whole subnet, so such addresses must be reserved explicitly.
+/// Docker's allocator starts at the bottom of a subnet, so users assume that high addresses stay
+/// free. weave allocates from the whole subnet, so such addresses must be reserved explicitly.
 pub const STATIC_ADDRESSES: &str = "works.weave.static-addresses";
 /// Key under which Docker passes the options of `docker network create`.
 const GENERIC: &str = "com.docker.network.generic";
@@ -51,7 +51,8 @@ pub(super) enum DockerNetworkKind {
     Foreign,
     /// Docker allocates them, in a subnet that it would also choose on other hosts.
     Duplicating,
-    /// Either [`Self::Foreign`] or [`Self::Duplicating`]; a lookup in Docker's API will decide which.
+    /// Either [`Self::Foreign`] or [`Self::Duplicating`]; a lookup in Docker's API will decide
+    /// which.
     Unchecked,
 }
 
@@ -80,7 +81,8 @@ pub(crate) struct DockerNetworkRecord {
 }
 
 impl DockerNetworkRecord {
-    /// Creates a record from a network's driver options. `option` looks up an option's value by name.
+    /// Creates a record from a network's driver options. `option` looks up an option's value by
+    /// name.
     pub(super) fn with_options<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Self {
         let listed = option(STATIC_ADDRESSES).unwrap_or_default().split(',');
         Self {
@@ -130,7 +132,8 @@ impl DockerNetworkRecord {
         self.kind == DockerNetworkKind::Bridge
     }
 
-    /// Returns whether the network must be looked up in Docker's API before containers can start on it.
+    /// Returns whether the network must be looked up in Docker's API before containers can start on
+    /// it.
     pub(super) fn needs_lookup(&self) -> bool {
         self.name.is_none() && (self.is_named() || self.kind == DockerNetworkKind::Unchecked)
     }
@@ -170,8 +173,8 @@ pub struct DockerNetworkStore {
 }
 
 impl DockerNetworkStore {
-    /// Loads the store from `file`, which is rewritten after each change. An unreadable file counts as
-    /// empty, since the networks can be looked up in Docker's API again.
+    /// Loads the store from `file`, which is rewritten after each change. An unreadable file counts
+    /// as empty, since the networks can be looked up in Docker's API again.
     #[must_use]
     pub fn load(file: PathBuf) -> Self {
         Self {
@@ -187,8 +190,8 @@ impl DockerNetworkStore {
         self.networks.borrow().get(id).cloned()
     }
 
-    /// Remembers a small pool from which Docker requests an address. Only the pool ID in such a request
-    /// reveals the network's `ip_range`.
+    /// Remembers a small pool from which Docker requests an address. Only the pool ID in such a
+    /// request reveals the network's `ip_range`.
     pub(super) fn note_pool(&self, pool: AddressPool) {
         if let AddressPool::V4(_, range) = pool
             && range.prefix_len > 24

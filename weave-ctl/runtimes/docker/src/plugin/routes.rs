@@ -1,6 +1,6 @@
 //! Checks for routes that would make Docker reject the plugin's answers. Docker skips a pool that
-//! overlaps a route of the host, and fails to connect a container that already has a route which the
-//! plugin asks it to add.
+//! overlaps a route of the host, and fails to connect a container that already has a route which
+//! the plugin asks it to add.
 
 use weave_netlink::Netns;
 use weave_types::address::Cidr;

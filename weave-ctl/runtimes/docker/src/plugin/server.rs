@@ -97,8 +97,8 @@ pub(super) struct RequestInterface {
     pub(super) mac_address: String,
 }
 
-/// Returns the router for the calls to one driver. Each call invokes `plugin` to get the plugin that
-/// handles it.
+/// Returns the router for the calls to one driver. Each call invokes `plugin` to get the plugin
+/// that handles it.
 pub fn router<B: PluginBackend>(
     plugin: impl Fn() -> Arc<Plugin<B>> + Clone + Send + Sync + 'static,
     driver: NetworkDriver,
@@ -126,8 +126,8 @@ pub fn router<B: PluginBackend>(
     })
 }
 
-/// Encodes the result of a call. Also logs refusals, and records temporary ones in the backlog so that
-/// the affected container is started again.
+/// Encodes the result of a call. Also logs refusals, and records temporary ones in the backlog so
+/// that the affected container is started again.
 fn into_http_response<B: PluginBackend>(
     plugin: &Plugin<B>,
     path: &str,
@@ -192,8 +192,8 @@ async fn hung(backend: &impl PluginBackend) {
 }
 
 /// Executes a call, but stops waiting at the time limit or when the daemon hangs. A late removal is
-/// then reported as done and continues in the background. A late creation is refused, and an endpoint
-/// that it still creates is deleted again.
+/// then reported as done and continues in the background. A late creation is refused, and an
+/// endpoint that it still creates is deleted again.
 async fn call_in_time<B: PluginBackend>(
     plugin: &Arc<Plugin<B>>,
     driver: &NetworkDriver,
@@ -202,8 +202,8 @@ async fn call_in_time<B: PluginBackend>(
 ) -> Result<Option<Value>, PluginRefusal> {
     let name = path.rsplit('.').next().unwrap_or_default();
     if name == "RequestAddress" {
-        // Apply pending releases first, because Docker may be requesting an address that it returned
-        // while the daemon was down. No timeout is needed here, as allocation has its own.
+        // Apply pending releases first, because Docker may be requesting an address that it
+        // returned while the daemon was down. No timeout is needed here, as allocation has its own.
         plugin.catch_up().await;
         return call(plugin, driver, path, &body).await;
     }
@@ -359,8 +359,8 @@ async fn call_mesh_ipam<B: PluginBackend>(
         "ReleaseAddress" => {
             let request = PluginRequest::decode(body)?;
 
-            // Without a pool ID, Docker is returning the IPv6 address that `CreateEndpoint` gave it.
-            // That address was never allocated, so there is nothing to release.
+            // Without a pool ID, Docker is returning the IPv6 address that `CreateEndpoint` gave
+            // it. That address was never allocated, so there is nothing to release.
             if !request.pool_id.is_empty() {
                 let pool = pool_of(plugin, &request)?;
                 if let Some(ip) = parse_address(&request.address)? {

@@ -20,8 +20,8 @@ pub(crate) struct StandbyBackend(pub(crate) Backlog);
 impl PluginBackend for StandbyBackend {
     const STANDBY: bool = true;
 
-    /// Returns a placeholder. The value doesn't matter, because existing networks name their own subnet
-    /// and the standby process refuses new networks.
+    /// Returns a placeholder. The value doesn't matter, because existing networks name their own
+    /// subnet and the standby process refuses new networks.
     fn default_subnet(&self) -> Option<Cidr> {
         "10.32.0.0/12".parse().ok()
     }

@@ -12,8 +12,8 @@ use super::options::{DockerNetworkStore, FILE_NAME};
 use crate::image::{BoundedImageConfig, ImageResponse};
 use crate::{DockerError, EngineUrl, client, lookup};
 
-/// Returns the ID, name and labels of each stopped container on the plugin's networks. `host` is the
-/// address of the Docker engine.
+/// Returns the ID, name and labels of each stopped container on the plugin's networks. `host` is
+/// the address of the Docker engine.
 ///
 /// # Errors
 /// If the engine refuses a request or is unreachable.

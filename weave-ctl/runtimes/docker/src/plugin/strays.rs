@@ -1,5 +1,5 @@
-//! Disconnects running containers whose subnet or address now belongs to another network or host, as
-//! can happen after `weave reset`.
+//! Disconnects running containers whose subnet or address now belongs to another network or host,
+//! as can happen after `weave reset`.
 //!
 //! A container's addresses decide which network it is on, and Docker cannot change the addresses of
 //! a running container. So this module deletes any interface that the plugin would refuse to create
@@ -98,8 +98,8 @@ impl Plugin<Endpoints> {
         }
     }
 
-    /// Checks all running containers once, and disconnects those with a conflict. `cut_off` tracks the IDs
-    /// of the disconnected endpoints, which `doctor` reports.
+    /// Checks all running containers once, and disconnects those with a conflict. `cut_off` tracks
+    /// the IDs of the disconnected endpoints, which `doctor` reports.
     async fn check_members(
         &self,
         cut_off: &mut BTreeSet<EndpointId>,
@@ -158,8 +158,8 @@ impl Plugin<Endpoints> {
         self.release_leaked(&containers, unused).await
     }
 
-    /// Re-keys the endpoints on Docker's bridges by the ID that weave derives from their address, instead
-    /// of Docker's endpoint ID.
+    /// Re-keys the endpoints on Docker's bridges by the ID that weave derives from their address,
+    /// instead of Docker's endpoint ID.
     fn rename_bridged(&self, members: &mut BTreeMap<EndpointId, RunningEndpoint>) {
         for (id, member) in std::mem::take(members) {
             let is_bridged = self
@@ -175,8 +175,9 @@ impl Plugin<Endpoints> {
         }
     }
 
-    /// Returns the reason why an endpoint must be disconnected, if any. Disconnecting cannot be undone, so
-    /// errors that may be temporary don't count. `owned` is the set of addresses allocated on this host.
+    /// Returns the reason why an endpoint must be disconnected, if any. Disconnecting cannot be
+    /// undone, so errors that may be temporary don't count. `owned` is the set of addresses
+    /// allocated on this host.
     async fn fault(
         &self,
         id: &EndpointId,
@@ -208,8 +209,8 @@ impl Plugin<Endpoints> {
         }
 
         // The allocator has no record of the address, so claim it again. Docker deletes an endpoint
-        // before it releases the address, so holding the endpoint's lock ensures that the release comes
-        // after the claim.
+        // before it releases the address, so holding the endpoint's lock ensures that the release
+        // comes after the claim.
         let slot = self.backend.lock(&plugin_pair::port(id.as_str())).await;
         if slot.record().is_some() {
             let claimed = timeout(CLAIM_TIMEOUT, self.backend.claim(address)).await;
@@ -218,8 +219,8 @@ impl Plugin<Endpoints> {
             }
         }
 
-        // A failed claim doesn't prove a conflict: it also fails while the host that owns the range is
-        // unreachable. Check that another host really uses the address.
+        // A failed claim doesn't prove a conflict: it also fails while the host that owns the range
+        // is unreachable. Check that another host really uses the address.
         let is_used = self
             .backend
             .control()
@@ -232,8 +233,8 @@ impl Plugin<Endpoints> {
     }
 }
 
-/// Returns whether all containers of a Docker network are known to have been on a named network. That
-/// may not be true for a network that Weave Net created.
+/// Returns whether all containers of a Docker network are known to have been on a named network.
+/// That may not be true for a network that Weave Net created.
 fn was_isolated(known: &DockerNetworkRecord) -> bool {
     known.held.is_some() && known.subnets.len() == 1
 }

@@ -1,5 +1,5 @@
-//! Works out which container Docker is requesting an address for, so that a recreated container gets
-//! the address of the one it replaces.
+//! Works out which container Docker is requesting an address for, so that a recreated container
+//! gets the address of the one it replaces.
 //!
 //! The IPAM request does not name the container. If several containers start at once, the requester
 //! cannot be identified. Each then gets its predecessor's address as an additional one at its first
@@ -17,8 +17,8 @@ use crate::{EngineUrl, internals};
 /// answers API requests.
 const LIMIT: Duration = Duration::from_millis(700);
 
-/// Returns the address in `range` that is reserved for the container which the engine at `docker` is
-/// starting.
+/// Returns the address in `range` that is reserved for the container which the engine at `docker`
+/// is starting.
 pub(super) async fn address(
     endpoints: &Endpoints,
     docker: Option<&EngineUrl>,

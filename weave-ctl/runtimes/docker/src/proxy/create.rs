@@ -1,9 +1,9 @@
 //! Rewrites container creation requests so that weave can attach the container (control.md 4.3,
 //! "create").
 //!
-//! `rewrite` puts the wait helper in front of the entrypoint, mounts the helper's directory, and sets
-//! the host name and DNS server. The other functions decide whether a request is rewritten, and
-//! handle sandboxes (containers with the label `weave.egress`). This module does no I/O.
+//! `rewrite` puts the wait helper in front of the entrypoint, mounts the helper's directory, and
+//! sets the host name and DNS server. The other functions decide whether a request is rewritten,
+//! and handle sandboxes (containers with the label `weave.egress`). This module does no I/O.
 
 use serde::Deserialize;
 use weave_policy::sandbox;
@@ -122,9 +122,10 @@ pub(crate) fn skip_reason(
     Ok(refused.filter(|why| *why != NotAttached::NotRequested))
 }
 
-/// Returns the Docker network of a container that the proxy won't attach, although its user probably
-/// expects it to. That applies to containers with `WEAVE_CIDR`, and to Compose containers, which get
-/// a network per project. Attaching them would expose a service that is meant to be private.
+/// Returns the Docker network of a container that the proxy won't attach, although its user
+/// probably expects it to. That applies to containers with `WEAVE_CIDR`, and to Compose containers,
+/// which get a network per project. Attaching them would expose a service that is meant to be
+/// private.
 pub(crate) fn passed_over(request: &RawJsonObject, default_ipalloc: bool) -> Option<String> {
     let mode = network_mode(request).ok()?;
     let env = request.texts("Env").ok()?;

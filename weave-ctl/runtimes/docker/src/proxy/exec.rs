@@ -8,8 +8,8 @@ use crate::inspect::WAIT_PROGRAM;
 /// Returns the rewritten request, or `None` to forward it unchanged.
 pub(crate) fn rewrite(mut request: RawJsonObject) -> Result<Option<RawJsonObject>, ProxyFailure> {
     let mut cmd = request.one_or_more("Cmd")?;
-    // Leave the request alone if it already uses the helper, or if the command is empty, which Docker
-    // refuses itself.
+    // Leave the request alone if it already uses the helper, or if the command is empty, which
+    // Docker refuses itself.
     if cmd.first().is_none_or(|first| first == WAIT_PROGRAM) {
         return Ok(None);
     }

@@ -47,7 +47,8 @@ impl Proxy {
         request: Request<Incoming>,
     ) -> Result<Response<AnyBody>, ProxyFailure> {
         // If the connection may become a raw stream (attach, exec), the bytes after the request
-        // belong to that stream. The proxy must then not read ahead to detect that the client has disconnected.
+        // belong to that stream. The proxy must then not read ahead to detect that the client has
+        // disconnected.
         let is_streaming = may_become_stream(&request);
         let (ready, after) = self.intercept(request).await?;
 
@@ -117,8 +118,8 @@ impl Proxy {
     }
 }
 
-/// Waits until the request has been `sent` and the client has disconnected, and then half-closes the
-/// connection to Docker so that it cancels the operation. Never completes if `is_streaming`.
+/// Waits until the request has been `sent` and the client has disconnected, and then half-closes
+/// the connection to Docker so that it cancels the operation. Never completes if `is_streaming`.
 async fn forward_disconnect(
     client: SharedStream,
     docker: SharedStream,

@@ -40,8 +40,8 @@ impl HijackedConnection {
             let upgraded = upgraded.map_err(|e| ProxyFailure::Request(e.to_string()))?;
             Box::new(TokioIo::new(upgraded))
         } else {
-            // Without an upgrade, hyper treats the rest of the connection as the response body and stops
-            // writing. So read through hyper's body, but write to the stream directly.
+            // Without an upgrade, hyper treats the rest of the connection as the response body and
+            // stops writing. So read through hyper's body, but write to the stream directly.
             let body = response.into_body();
             let rest = Bytes::new();
             Box::new(tokio::io::join(BodyReader { body, rest }, stream))

@@ -103,7 +103,8 @@ impl Proxy {
             return Ok((ready, AfterResponse::Nothing));
         };
         if self.docker.has_weave_driver(&network).await != Some(false) {
-            // The container's network doesn't appear to be a foreign one, so clear any earlier warning.
+            // The container's network doesn't appear to be a foreign one, so clear any earlier
+            // warning.
             problems::set_notice("proxy", None);
             return Ok((ready, AfterResponse::Nothing));
         }
@@ -114,8 +115,8 @@ impl Proxy {
              'networks: {{default: {{external: true, name: weave}}}}' (docs/reference/compose.md)"
         );
 
-        // Also log the warning and report it as a notice, because Compose 1 does not print the warnings
-        // in Docker's responses.
+        // Also log the warning and report it as a notice, because Compose 1 does not print the
+        // warnings in Docker's responses.
         tracing::warn!(error = %text, "container not attached");
         problems::set_notice("proxy", Some(Notice::PassedOver(text.clone())));
 
@@ -173,7 +174,8 @@ impl Proxy {
             unchanged(request)
         };
 
-        // Tell the tracker before Docker starts the container, so that the start event isn't missed.
+        // Tell the tracker before Docker starts the container, so that the start event isn't
+        // missed.
         let start = self.lifecycle.expect_start(&container.id);
         Ok((ready, AfterResponse::WaitForAttachment(start)))
     }

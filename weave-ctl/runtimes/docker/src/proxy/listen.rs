@@ -234,8 +234,8 @@ impl ProxyListeners {
         })?;
         self.claims.push(claim);
 
-        // The socket may be inherited from the previous daemon, and the permissions of Docker's socket
-        // may have changed since then. Apply them again.
+        // The socket may be inherited from the previous daemon, and the permissions of Docker's
+        // socket may have changed since then. Apply them again.
         std::os::unix::fs::chown(path, access.user, access.group)?;
         fs::set_permissions(path, fs::Permissions::from_mode(access.mode))?;
 

@@ -23,8 +23,8 @@
 //! - **Disconnected clients.** During a response the proxy reads ahead to notice when the client
 //!   closes the connection (`proxy/shared.rs`). It then closes its connection to Docker, after the
 //!   whole request was written, so that Docker cancels the operation.
-//! - **Starting containers.** The proxy tells the container tracker about a container before it asks
-//!   Docker to start it, and answers the client only once the container is attached.
+//! - **Starting containers.** The proxy tells the container tracker about a container before it
+//!   asks Docker to start it, and answers the client only once the container is attached.
 
 mod body;
 mod create;
@@ -123,8 +123,8 @@ pub(crate) enum ProxyFailure {
     /// Neither the request nor the image names a command.
     #[error("No command specified")]
     NoCommand,
-    /// The restrictions of the label `weave.egress` could not be enforced from the container's start, for
-    /// the given reason.
+    /// The restrictions of the label `weave.egress` could not be enforced from the container's
+    /// start, for the given reason.
     #[error(
         "the proxy cannot apply the label weave.egress to this container, because {0}: give it a weave network with --net, or --net=none"
     )]

@@ -12,8 +12,9 @@ pub(super) fn passed() -> io::Result<Vec<InheritedSocket>> {
         .collect())
 }
 
-/// Returns whether a service manager is waiting for the daemon's readiness notification. During boot,
-/// Docker's start may depend on that notification, so the daemon must not wait for Docker in turn.
+/// Returns whether a service manager is waiting for the daemon's readiness notification. During
+/// boot, Docker's start may depend on that notification, so the daemon must not wait for Docker in
+/// turn.
 pub fn is_awaited() -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
 }

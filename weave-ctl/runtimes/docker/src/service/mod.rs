@@ -81,8 +81,8 @@ pub struct RunningDockerServices {
     plugin: Option<plugin::RunningPlugins>,
 }
 
-/// Checks that Docker answers within a time limit. Exceeding it isn't recorded as a problem for `weave
-/// status`, because Docker may just be starting slowly.
+/// Checks that Docker answers within a time limit. Exceeding it isn't recorded as a problem for
+/// `weave status`, because Docker may just be starting slowly.
 async fn check_docker(api: &EngineUrl, limit: Duration) -> Result<(), DockerError> {
     let answer = tokio::time::timeout(limit, crate::plugin::network::check(api)).await;
     answer.unwrap_or_else(|_| Err(DockerError::Refused("no answer".to_owned())))
@@ -172,8 +172,8 @@ impl PreparedDockerServices {
         let settings = &self.settings;
         let stop = watch::Sender::default();
 
-        // When it runs as a Docker-managed (v2) plugin, the daemon neither creates the network `weave`
-        // nor serves DNS inside containers.
+        // When it runs as a Docker-managed (v2) plugin, the daemon neither creates the network
+        // `weave` nor serves DNS inside containers.
         let plugin = settings.plugin.as_ref();
         let legacy = plugin.filter(|plugin| plugin.v2_multicast.is_none());
         let follows_docker = settings.api.is_some();

@@ -242,8 +242,8 @@ async fn follow_backlog(plugin: Arc<Plugin<Endpoints>>, mut has_refused: bool) {
             has_refused = !restarter.run(docker).await.unwrap_or(false);
         }
 
-        // Act on a new refusal only in the next round, so that Docker has time to record the container's
-        // failure.
+        // Act on a new refusal only in the next round, so that Docker has time to record the
+        // container's failure.
         has_refused |= plugin.backlog.take_refusal().await;
     }
 }

@@ -67,8 +67,8 @@ pub(super) async fn prepare(
         return Ok(None);
     }
 
-    // Under a supervisor, a failing proxy isn't fatal: the network must come back after a restart or
-    // a boot even if the proxy cannot.
+    // Under a supervisor, a failing proxy isn't fatal: the network must come back after a restart
+    // or a boot even if the proxy cannot.
     let is_required = is_requested && !settings.managed;
     let tls = settings.proxy.tls.as_ref().map(acceptor).transpose();
     let engine = EngineAddress::parse(api.as_str())
@@ -252,8 +252,8 @@ async fn wait_for_docker(
     }
 }
 
-/// Returns the address at which containers can reach WeaveDNS. If the user has made WeaveDNS listen on
-/// all addresses, returns the address of Docker's bridge.
+/// Returns the address at which containers can reach WeaveDNS. If the user has made WeaveDNS listen
+/// on all addresses, returns the address of Docker's bridge.
 async fn nameserver(endpoints: Endpoints, docker_bridge: String) -> Option<IpAddr> {
     let settings = endpoints.settings();
     let server = *endpoints.control().dns_address()?.ip();

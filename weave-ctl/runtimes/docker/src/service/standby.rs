@@ -25,8 +25,8 @@ use crate::plugin::options::{DockerNetworkStore, FILE_NAME};
 use crate::plugin::server;
 use crate::plugin::standby::StandbyBackend;
 
-/// Files in the data directory that describe Docker's state, as opposed to this host's membership in
-/// the cluster.
+/// Files in the data directory that describe Docker's state, as opposed to this host's membership
+/// in the cluster.
 pub const FILES: [&str; 3] = [FILE_NAME, REMOVALS, REFUSED];
 
 /// Returns whether Docker has networks that use weave's drivers. A damaged list counts as true.

@@ -15,8 +15,8 @@ use crate::control::AddressPreference;
 use crate::{Assigned, Endpoints, Error, Record, Runtime, check_network, locked};
 
 impl AttachTransaction {
-    /// Obtains the requested addresses and returns them. A new interface also gets the addresses of the
-    /// previous one, which are only added to the record.
+    /// Obtains the requested addresses and returns them. A new interface also gets the addresses of
+    /// the previous one, which are only added to the record.
     pub(super) async fn take_all(
         &self,
         record: &mut Record,
@@ -74,8 +74,9 @@ impl AttachTransaction {
         self.before.as_ref()?.network_of(address).cloned()
     }
 
-    /// Before an interface is recreated, releases and returns those of its previous addresses that are no
-    /// longer on the network they were assigned for. Does nothing if the runtime manages the addresses.
+    /// Before an interface is recreated, releases and returns those of its previous addresses that
+    /// are no longer on the network they were assigned for. Does nothing if the runtime manages the
+    /// addresses.
     async fn release_outdated(&self, record: &Record) -> Result<Vec<IpNetwork>, Error> {
         let Some(before) = &self.before else {
             return Ok(Vec::new());
@@ -92,8 +93,9 @@ impl AttachTransaction {
         }
 
         for address in &outdated {
-            // Releasing this address may remove the network's last user, so make sure first that the network
-            // has a current subnet. Ignore errors; the request for a new address reports them.
+            // Releasing this address may remove the network's last user, so make sure first that
+            // the network has a current subnet. Ignore errors; the request for a new address
+            // reports them.
             if let Some(name) = before.network_of(*address) {
                 let _ = self.slot.state.control.subnet_of(name).await;
             }
@@ -153,8 +155,8 @@ impl AttachTransaction {
         Ok(taken)
     }
 
-    /// Gives a new interface an address of the previous one. If that is no longer available and weave had
-    /// chosen it, allocates another one in the same subnet.
+    /// Gives a new interface an address of the previous one. If that is no longer available and
+    /// weave had chosen it, allocates another one in the same subnet.
     async fn take_again(&self, record: &mut Record, address: Assigned) -> Result<(), Error> {
         let subnet = ipv4(&[address.cidr]).next().map(Cidr::network);
         let taken = match self.claim(record, address.cidr).await {
@@ -170,7 +172,8 @@ impl AttachTransaction {
         self.assign(record, taken, self.earlier_network(address.cidr))
     }
 
-    /// Gives a new interface an address on the named network that an outdated address was given for.
+    /// Gives a new interface an address on the named network that an outdated address was given
+    /// for.
     async fn replace(&self, record: &mut Record, outdated: IpNetwork) -> Result<(), Error> {
         let Some(name) = self.earlier_network(outdated) else {
             locked(&self.lost).push(format!("{outdated} now belongs to a named network"));
@@ -196,8 +199,8 @@ impl AttachTransaction {
         }
     }
 
-    /// Adds the addresses of the container's predecessor to an interface of Docker's plugin, alongside the
-    /// one that Docker has assigned.
+    /// Adds the addresses of the container's predecessor to an interface of Docker's plugin,
+    /// alongside the one that Docker has assigned.
     async fn inherit_second(&self, record: &mut Record) -> Result<(), Error> {
         let Some(own) = ipv4(&record.networks()).next() else {
             return Ok(());
@@ -220,7 +223,8 @@ impl AttachTransaction {
         Ok(())
     }
 
-    /// Claims or allocates one address. An earlier address of the container is preferred to a new one.
+    /// Claims or allocates one address. An earlier address of the container is preferred to a new
+    /// one.
     async fn take(&self, record: &Record, wanted: &WantedAddress) -> Result<Assigned, Error> {
         let state = &self.slot.state;
 

@@ -56,8 +56,8 @@ impl EndpointsState {
             record.interface.substitute_mac = Some(local_unicast(rand::random()));
         }
 
-        // Choose the MAC address now instead of leaving it to the kernel, so that the record can be saved
-        // while the interface is being created.
+        // Choose the MAC address now instead of leaving it to the kernel, so that the record can be
+        // saved while the interface is being created.
         record
             .interface
             .mac
@@ -94,7 +94,8 @@ impl EndpointsState {
         Ok(warnings)
     }
 
-    /// Makes Docker's veth the port of a record, and opens it once its rules are enforced. Returns warnings.
+    /// Makes Docker's veth the port of a record, and opens it once its rules are enforced. Returns
+    /// warnings.
     pub(super) async fn adopt_veth(
         &self,
         record: &Record,
@@ -138,8 +139,8 @@ impl EndpointsState {
 
         let labelling = match record.container.labels.clone() {
             Some(labels) => {
-                // Mark the port itself as labelled. If the records are ever lost, the container then isn't
-                // mistaken for one without labels, which no policy would select.
+                // Mark the port itself as labelled. If the records are ever lost, the container
+                // then isn't mistaken for one without labels, which no policy would select.
                 let has_labels =
                     !labels.workload.labels.is_empty() || labels.workload.egress.is_some();
                 DeviceMark::Labelled

@@ -1,4 +1,5 @@
-//! The steps of a `ConnectionTrace` that check the container's route, and the path between two hosts.
+//! The steps of a `ConnectionTrace` that check the container's route, and the path between two
+//! hosts.
 
 use std::net::IpAddr;
 
@@ -16,8 +17,8 @@ fn has_family(container: &Container, target: IpAddr) -> bool {
         .any(|own| own.is_ipv4() == target.is_ipv4())
 }
 
-/// Returns the fault for a client without a usable route. `elsewhere` is appended to the message, and names
-/// the interface that the client would use instead.
+/// Returns the fault for a client without a usable route. `elsewhere` is appended to the message,
+/// and names the interface that the client would use instead.
 fn routing_fault(client: &Container, server: Option<&Container>, elsewhere: &str) -> PingFault {
     let client = &client.end;
 
@@ -38,8 +39,8 @@ fn routing_fault(client: &Container, server: Option<&Container>, elsewhere: &str
 }
 
 impl<'a> ConnectionTrace<'a> {
-    /// Checks the path between two hosts in both directions. This sends no packets, because their daemons
-    /// already probe the path continuously.
+    /// Checks the path between two hosts in both directions. This sends no packets, because their
+    /// daemons already probe the path continuously.
     pub(super) fn between_hosts(
         &mut self,
         first: &'a Host,
@@ -71,7 +72,8 @@ impl<'a> ConnectionTrace<'a> {
         ))
     }
 
-    /// Returns the first of `targets` for which the client has a route, and the source address to use.
+    /// Returns the first of `targets` for which the client has a route, and the source address to
+    /// use.
     pub(super) async fn route(
         &mut self,
         host: &Host,
@@ -83,8 +85,8 @@ impl<'a> ConnectionTrace<'a> {
             .iter()
             .flat_map(|&target| client.addresses.iter().map(move |own| (*own, target)))
             .filter(|(own, target)| {
-                // For an outside target, also try an IP family that the client doesn't have on the weave
-                // network. One of its other interfaces may have it.
+                // For an outside target, also try an IP family that the client doesn't have on the
+                // weave network. One of its other interfaces may have it.
                 own.is_ipv4() == target.is_ipv4()
                     || (server.is_none() && !has_family(client, *target))
             });
@@ -95,8 +97,8 @@ impl<'a> ConnectionTrace<'a> {
 
         for (own, target) in pairs {
             match self.probe(host, own, Test::Route(target)).await? {
-                // Skip this address if the kernel would send from another address of the client, because policy
-                // rules see that one.
+                // Skip this address if the kernel would send from another address of the client,
+                // because policy rules see that one.
                 Probed::Route { source, .. }
                     if source != own && client.addresses.contains(&source) => {}
                 Probed::Route {
@@ -140,8 +142,8 @@ impl<'a> ConnectionTrace<'a> {
         if let Some((own, target, device, source)) = other_exit {
             self.step("route", format!("by {device}, outside the weave network"));
 
-            // Use the route's source address only if the host accepts probes from it. It refuses addresses
-            // that it doesn't know, such as that of a macvlan interface.
+            // Use the route's source address only if the host accepts probes from it. It refuses
+            // addresses that it doesn't know, such as that of a macvlan interface.
             let is_known = self.probe(host, source, Test::Route(target)).await.is_ok();
             let source = if is_known { source } else { own };
             return Ok(AddressPair { source, target });
@@ -220,8 +222,8 @@ impl<'a> ConnectionTrace<'a> {
         Ok(())
     }
 
-    /// Checks the path to `peer`. If that host has answered the cluster query, `last` describes it, and the
-    /// return path is checked too.
+    /// Checks the path to `peer`. If that host has answered the cluster query, `last` describes it,
+    /// and the return path is checked too.
     pub(super) fn hops_both_ways(
         &mut self,
         first: &'a Host,

@@ -86,8 +86,8 @@ pub(super) fn question(source: IpAddr, target: impl ToString, port: Port) -> Che
     CheckConnection::new(source.to_string(), target.to_string(), port.into())
 }
 
-/// Like [`question`], but also names the client's `host` if the source address isn't one of the client's
-/// weave addresses.
+/// Like [`question`], but also names the client's `host` if the source address isn't one of the
+/// client's weave addresses.
 pub(super) fn question_of_pair(
     host: &Host,
     pair: &PingPair,

@@ -57,8 +57,8 @@ impl ConnectionTrace<'_> {
         Ok(pairs)
     }
 
-    /// Tests a backend directly, which pinpoints any fault, and then tests the ClusterIP that the client would
-    /// really use.
+    /// Tests a backend directly, which pinpoints any fault, and then tests the ClusterIP that the
+    /// client would really use.
     pub(super) async fn follow_call(
         &mut self,
         pair: &PingPair,
@@ -111,8 +111,8 @@ impl ConnectionTrace<'_> {
         Ok(summary)
     }
 
-    /// Returns the policy denial, if any, that blocks a pod from reaching the cluster's DNS, and thus from
-    /// resolving Services by name.
+    /// Returns the policy denial, if any, that blocks a pod from reaching the cluster's DNS, and
+    /// thus from resolving Services by name.
     async fn dns_denial(&self, client: &Container) -> Option<(PingFaultCause, String)> {
         let dns = self
             .view

@@ -35,8 +35,8 @@ impl Backend for Datapath {
     }
 
     /// Sets the TAP through which frames of peers on sleeve are exchanged with userspace. Call this
-    /// before adding the TAP to the bridge, because userspace expects the prefix that the program adds
-    /// to each frame.
+    /// before adding the TAP to the bridge, because userspace expects the prefix that the program
+    /// adds to each frame.
     fn set_sleeve(&mut self, name: &str, ifindex: u32) -> anyhow::Result<()> {
         let wanted = Some((name.to_owned(), ifindex));
         if self.sleeve == wanted {
@@ -57,7 +57,8 @@ impl Backend for Datapath {
         Ok(self.write_config()?)
     }
 
-    /// Does nothing, because [`Datapath::set_source`] already gives these addresses to the BPF programs.
+    /// Does nothing, because [`Datapath::set_source`] already gives these addresses to the BPF
+    /// programs.
     fn set_container_macs(&mut self, _: &BTreeSet<Mac>) {}
 
     fn inherited_next_hops(&self) -> anyhow::Result<BTreeMap<u32, NextHop>> {

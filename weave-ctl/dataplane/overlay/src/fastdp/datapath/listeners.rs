@@ -16,8 +16,9 @@ use crate::fastdp::attach::{self, Hook};
 const LISTENERS_LEASE: Duration = Duration::from_millis(1500);
 
 impl Datapath {
-    /// Sets the multicast groups that each port (by interface index) and each neighbour (by short ID) has
-    /// joined. A port or neighbour that is not listed, or does not fit into the map, gets all groups.
+    /// Sets the multicast groups that each port (by interface index) and each neighbour (by short
+    /// ID) has joined. A port or neighbour that is not listed, or does not fit into the map, gets
+    /// all groups.
     ///
     /// # Errors
     /// If a BPF map cannot be updated, or the filter cannot be attached to a port.
@@ -28,8 +29,9 @@ impl Datapath {
     ) -> Result<(), DatapathError> {
         let mut wanted = BTreeMap::new();
         for (kind, lists) in [(GroupListenerKey::PORT, ports), (0, neighbours)] {
-            // Ports and neighbours each get half of the map. Old and new entries coexist during an update,
-            // so each may only fill a quarter. Add the short lists first, so that as many as possible fit.
+            // Ports and neighbours each get half of the map. Old and new entries coexist during an
+            // update, so each may only fill a quarter. Add the short lists first, so that as many
+            // as possible fit.
             let mut lists: Vec<_> = lists.iter().collect();
             let end = wanted.len() + MAX_LISTENERS as usize / 4;
             lists.sort_by_key(|(_, groups)| groups.len());
@@ -57,8 +59,8 @@ impl Datapath {
         self.confirm_listeners()
     }
 
-    /// Attaches [`Hook::ToPort`] to a port. A failure is ignored: either the container has ended, or it
-    /// receives all multicast groups until a later call succeeds.
+    /// Attaches [`Hook::ToPort`] to a port. A failure is ignored: either the container has ended,
+    /// or it receives all multicast groups until a later call succeeds.
     pub(super) fn filter_port(&mut self, ifindex: u32) -> Result<(), DatapathError> {
         if !self.filtered.contains(&ifindex)
             && let Some(name) = self.ports.get(&ifindex).cloned()

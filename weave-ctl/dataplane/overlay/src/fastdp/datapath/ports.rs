@@ -81,9 +81,9 @@ impl Datapath {
         self.attach(Hook::Netkit, name, ifindex)
     }
 
-    /// Replaces the clsact filter of one new port with a TCX link. Links are slow to create, so this is
-    /// deferred to let many containers start at once. Does nothing if ports were added since the last
-    /// call, because more are likely to follow.
+    /// Replaces the clsact filter of one new port with a TCX link. Links are slow to create, so
+    /// this is deferred to let many containers start at once. Does nothing if ports were added
+    /// since the last call, because more are likely to follow.
     ///
     /// # Errors
     /// If the kernel refuses to load or attach a program, for example because the interface is
@@ -149,8 +149,8 @@ impl Datapath {
         self.isolate_port(name, ifindex)
     }
 
-    /// Sets whether a container's interface has a bandwidth limit. If it has, the fast path must not
-    /// bypass the queues that enforce the limit.
+    /// Sets whether a container's interface has a bandwidth limit. If it has, the fast path must
+    /// not bypass the queues that enforce the limit.
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be read or updated.
@@ -188,8 +188,8 @@ impl Datapath {
     /// # Errors
     /// If one of the BPF maps involved cannot be read or updated.
     pub fn remove_port(&mut self, ifindex: u32) -> Result<(), DatapathError> {
-        // If the interface vanished before its program was attached, it is only listed in the sources.
-        // Its MAC address still has to be removed.
+        // If the interface vanished before its program was attached, it is only listed in the
+        // sources. Its MAC address still has to be removed.
         let is_known = self.ports.contains_key(&ifindex) || self.sources().contains_key(&ifindex);
 
         self.set_source(ifindex, None)?;

@@ -71,8 +71,8 @@ impl Datapath {
         Ok(())
     }
 
-    /// Attaches the ESP program to the xfrm device. The program is loaded on first use, because most
-    /// hosts never need it.
+    /// Attaches the ESP program to the xfrm device. The program is loaded on first use, because
+    /// most hosts never need it.
     ///
     /// # Errors
     /// If the kernel refuses to load or attach the program.

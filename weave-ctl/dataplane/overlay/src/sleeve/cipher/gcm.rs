@@ -39,8 +39,8 @@ pub(crate) struct GcmCipher {
 }
 
 impl GcmCipher {
-    /// Creates the cipher. `sender_outbound` is true if the peer that sends these packets dialled the
-    /// connection.
+    /// Creates the cipher. `sender_outbound` is true if the peer that sends these packets dialled
+    /// the connection.
     pub(crate) fn new(session: &SessionKey, sender_outbound: bool) -> Self {
         Self {
             session: session.clone(),
@@ -49,8 +49,8 @@ impl GcmCipher {
         }
     }
 
-    /// Encrypts `data` in place, and returns the tag. Only fails if `data` is gigabytes long. Each packet
-    /// number must be used only once.
+    /// Encrypts `data` in place, and returns the tag. Only fails if `data` is gigabytes long. Each
+    /// packet number must be used only once.
     pub(crate) fn seal(&self, number: u64, data: &mut [u8]) -> Option<[u8; TAG_LEN]> {
         let tag = self.with_key(number, |key, nonce| {
             key.seal_in_place_separate_tag(nonce, Aad::empty(), data)
@@ -75,8 +75,9 @@ impl GcmCipher {
         Some(Box::new(LessSafeKey::new(key.into())))
     }
 
-    /// Calls `apply` with the key and nonce of a packet. A newly derived key is only cached if `apply`
-    /// succeeds and its epoch is newer, so forged or replayed packets cannot evict the current key.
+    /// Calls `apply` with the key and nonce of a packet. A newly derived key is only cached if
+    /// `apply` succeeds and its epoch is newer, so forged or replayed packets cannot evict the
+    /// current key.
     fn with_key<T>(
         &self,
         number: u64,

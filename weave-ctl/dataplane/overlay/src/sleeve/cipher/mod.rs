@@ -17,8 +17,8 @@ pub(crate) struct SecretboxCipher {
 }
 
 impl SecretboxCipher {
-    /// Creates the cipher. `sender_outbound` is true if the peer that sends these packets dialled the
-    /// connection.
+    /// Creates the cipher. `sender_outbound` is true if the peer that sends these packets dialled
+    /// the connection.
     pub(crate) fn new(key: &SessionKey, sender_outbound: bool) -> Self {
         Self {
             secretbox: with_wiped_stack(|| Box::new(XSalsa20Poly1305::new(key.as_bytes().into()))),

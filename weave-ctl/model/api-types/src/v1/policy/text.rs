@@ -173,7 +173,8 @@ fn write_rules(
 }
 
 impl Side {
-    /// Returns one line that names this end of the connection and the rule that decided its verdict.
+    /// Returns one line that names this end of the connection and the rule that decided its
+    /// verdict.
     #[must_use]
     pub fn summary(&self) -> String {
         let line = self.line("");

@@ -39,8 +39,8 @@ impl ExistingDockerNetwork {
         })
     }
 
-    /// Returns the Docker network's subnet if it differs from the subnet of `network`, which can happen
-    /// after a network partition.
+    /// Returns the Docker network's subnet if it differs from the subnet of `network`, which can
+    /// happen after a network partition.
     #[must_use]
     pub fn other_subnet(&self, network: &NetworkInfo) -> Option<Cidr> {
         let text = self.network.ipam["Config"][0]["Subnet"].as_str()?;
@@ -74,8 +74,8 @@ pub async fn find(
     plugin: &PluginRecord,
     name: &str,
 ) -> Result<Option<ExistingDockerNetwork>, DockerError> {
-    // Search the full list. Docker's lookup of a single network also matches ID prefixes, and a name
-    // such as `db` is a valid prefix.
+    // Search the full list. Docker's lookup of a single network also matches ID prefixes, and a
+    // name such as `db` is a valid prefix.
     let all: Vec<ExistingDockerNetwork> = client::get(plugin.engine()?, "/networks").await?;
     Ok(all
         .into_iter()
