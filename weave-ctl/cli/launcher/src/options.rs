@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use weave_api_types::Report;
 use weave_client::within;
-use weave_config::{Layer, OptionEntry, OptionOrigin, file};
+use weave_config::{Layer, OptionEntry, OptionOrigin};
 use weave_daemon::host_key;
 use weave_daemon::options::LaunchOptions;
 use weave_docker::EngineUrl;

@@ -8,7 +8,6 @@ use weave_container_net::hosts_file::StaticHost;
 use weave_endpoints::command::{Attach, Changed, Detach};
 use weave_endpoints::{Error, Options, WantedAddress};
 use weave_host_net::bandwidth::BandwidthLimits;
-use weave_host_net::weave_link::WeaveLink;
 use weave_netlink::{NetError, Netlink, Netns, routes};
 use weave_policy::workload::Labels;
 use weave_types::address::IpNetwork;

@@ -11,9 +11,8 @@ mod owners;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use weave_container_net::docker_veth;
-use weave_container_net::gwbridge;
 use weave_container_net::secondary::{self, GuestInterface, OtherEnd};
+use weave_container_net::{docker_veth, gwbridge};
 use weave_dns_server::server::DnsServerHandle;
 use weave_host_net::bridge::is_port;
 use weave_host_net::identity::PortIdentity;

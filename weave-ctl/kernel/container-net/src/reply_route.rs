@@ -14,8 +14,7 @@ use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, Rou
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use netlink_packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage as Message};
 use rtnetlink::RouteMessageBuilder;
-use weave_firewall::service::Protocol;
-use weave_firewall::service::rules;
+use weave_firewall::service::{Protocol, rules};
 use weave_host_net::bridge;
 use weave_netlink::link::Link;
 use weave_netlink::{NetError, Netlink, underlay};

@@ -20,12 +20,11 @@ use netlink_packet_route::RouteNetlinkMessage as Message;
 use weave_common::DECRYPTED_MARK;
 use weave_host_net::device_names::PLUGIN_HOST_END;
 use weave_host_net::{bridge, migration, ovs_devices};
-use weave_netlink::TcDirection;
 use weave_netlink::classic_bpf::{
     self, Program, TC_ACT_SHOT, TC_ACT_UNSPEC, if_equal, if_source, statement,
 };
 use weave_netlink::filter::ingress_filter;
-use weave_netlink::{NetError, Netlink};
+use weave_netlink::{NetError, Netlink, TcDirection};
 use weave_types::address::IpNetwork;
 
 use crate::expose::ExposedAddress;

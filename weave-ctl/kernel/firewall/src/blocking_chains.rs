@@ -14,9 +14,8 @@ use weave_host_net::ipv6;
 use weave_netlink::{NetError, Netlink};
 use weave_types::address::IpNetwork;
 
-use crate::expose;
 use crate::gateway::{self, Use};
-use crate::{AcceptedTraffic, firewalld, mesh_ports, nft};
+use crate::{AcceptedTraffic, expose, firewalld, mesh_ports, nft};
 
 /// Maximum depth of nested jumps.
 const MAX_DEPTH: usize = 16;

@@ -37,8 +37,7 @@ pub mod weave_npc;
 use std::collections::BTreeSet;
 
 use weave_host_net::device_names::GWBRIDGE;
-use weave_host_net::weave_link::WeaveLink;
-use weave_host_net::weave_link::secondary_devices;
+use weave_host_net::weave_link::{WeaveLink, secondary_devices};
 use weave_netlink::link::{Link, container_bridges};
 use weave_netlink::{NetError, Netns};
 

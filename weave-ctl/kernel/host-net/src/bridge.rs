@@ -16,8 +16,7 @@ use weave_netlink::{Mac, NetError, Netlink};
 use weave_types::ipv6_range::Ipv6Range;
 
 use crate::device_names::PLUGIN_HOST_END;
-use crate::ovs_devices;
-use crate::{bandwidth, ipv6};
+use crate::{bandwidth, ipv6, ovs_devices};
 
 /// Name of the TAP device of sleeve (the userspace overlay), a port of the bridge. The prefix makes
 /// `weave reset` of Weave Net remove the device.

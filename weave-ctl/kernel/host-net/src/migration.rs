@@ -10,10 +10,8 @@ use weave_netlink::link::Link;
 use weave_netlink::openvswitch::OvsClient;
 use weave_netlink::{NetError, Netlink, driver};
 
-use crate::bridge;
-use crate::bridge::WEAVE_NET_DATAPATH;
-use crate::bridge::{MIN_PORT_MTU, is_port, set_max_mtu};
-use crate::ovs_devices;
+use crate::bridge::{MIN_PORT_MTU, WEAVE_NET_DATAPATH, is_port, set_max_mtu};
+use crate::{bridge, ovs_devices};
 
 /// Name of the bridge end of the veth pair through which Weave Net receives frames. While Weave Net
 /// is stopped, frames for addresses that the bridge has learnt on this port are lost.

@@ -20,8 +20,7 @@ use rtnetlink::MulticastGroup;
 use tokio::io::unix::AsyncFd;
 use tokio::time::Instant;
 use weave_netlink::link::Link;
-use weave_netlink::raw_netlink;
-use weave_netlink::{Mac, NetError, Netns, underlay};
+use weave_netlink::{Mac, NetError, Netns, raw_netlink, underlay};
 
 use crate::xfrm;
 

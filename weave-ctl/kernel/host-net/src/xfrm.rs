@@ -23,8 +23,7 @@ use netlink_packet_xfrm::{
 use netlink_sys::{Socket, protocols::NETLINK_XFRM};
 use weave_common::DECRYPTED_MARK;
 use weave_netlink::link::ignore_errno;
-use weave_netlink::raw_netlink;
-use weave_netlink::{NetError, Netns};
+use weave_netlink::{NetError, Netns, raw_netlink};
 use weave_types::address::IpNetwork;
 
 pub use entries::{Direction, EspPolicy, EspState, PolicyScope};

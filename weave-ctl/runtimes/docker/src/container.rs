@@ -2,9 +2,8 @@
 //! of its interface (cli.md 4.8), the labels and limits of its port, and its names and links for
 //! WeaveDNS.
 
-use weave_container_net::ContainerError;
 use weave_container_net::container::{self, Container};
-use weave_container_net::resolv_conf;
+use weave_container_net::{ContainerError, resolv_conf};
 use weave_endpoints::{ContainerFiles, Error, Record, Runtime};
 use weave_names::containers;
 use weave_names::search::SearchList;

@@ -8,7 +8,7 @@
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use weave_config::{Config, FIXED, Layer, OptionOrigin, ResolvedConfig, file};
+use weave_config::{Config, FIXED, Layer, OptionOrigin, ResolvedConfig};
 use weave_daemon::saved_password::SavedPassword;
 use weave_membership::roster::setting::ClusterSetting;
 use weave_types::address::Cidr;

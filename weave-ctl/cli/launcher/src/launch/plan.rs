@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use weave_client::presence;
-use weave_config::{Layer, OptionOrigin, STICKY, file};
+use weave_config::{Layer, OptionOrigin, STICKY};
 use weave_daemon::host_key;
 use weave_host_net::ipv6;
 use weave_netlink::Netlink;

@@ -11,10 +11,9 @@ use std::time::SystemTime;
 
 use anyhow::{Context as _, bail};
 use weave_compat::data::{self as legacy, RETURNED, placeholder};
-use weave_firewall::expose;
 use weave_firewall::gateway::Use;
 use weave_firewall::weave_net_rules::{self, WeaveNetInstallation};
-use weave_firewall::weave_npc;
+use weave_firewall::{expose, weave_npc};
 use weave_ipam::allocator::IpamChanges;
 use weave_netlink::link::Link;
 use weave_netlink::{NetError, Netlink};

@@ -10,8 +10,7 @@ use std::path::PathBuf;
 use netlink_packet_core::NLM_F_ACK;
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_ROUTE;
-use weave_netlink::netns::NetnsId;
-use weave_netlink::netns::path_of_pid;
+use weave_netlink::netns::{NetnsId, path_of_pid};
 use weave_netlink::{Netlink, Netns, raw_netlink};
 
 /// Finds namespaces by ID, and caches the path of each namespace that a search comes across. No

@@ -7,11 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use weave_container_net::ContainerError;
 use weave_container_net::container::Container;
 use weave_container_net::container_guard::{self, ContainerGuard};
-use weave_container_net::docker_veth;
-use weave_container_net::{namespaces, plugin_pair};
+use weave_container_net::{ContainerError, docker_veth, namespaces, plugin_pair};
 use weave_containers::{
     ContainerId, ContainerNetwork, ContainerStatus, EndpointId, FailureKind, RunningContainer,
     SavedContainer, StopSettings, UpdateFailure, UpdateOutcome, UpdateStep,

@@ -7,10 +7,9 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use serde_json::Value;
-use weave_container_net::ContainerError;
-use weave_container_net::gwbridge;
 use weave_container_net::hosts_file::{self, HostsFileLines};
 use weave_container_net::plugin_pair::{self, PluginInterface};
+use weave_container_net::{ContainerError, gwbridge};
 use weave_containers::{ContainerId, EndpointId};
 use weave_endpoints::on_host;
 use weave_host_net::device_names::GWBRIDGE;
