@@ -82,8 +82,8 @@ pub(super) async fn report(env: &Env) {
     }
 }
 
-/// Returns a warning for each container that depends on weave. Call it before the DNS port is
-/// freed.
+/// Returns a warning for each container that depends on weave. Call it while the standby process
+/// still runs: its record of the DNS settings tells which containers use WeaveDNS.
 pub(super) async fn warnings(env: &Env) -> Vec<String> {
     of_dependent_containers(env)
         .await

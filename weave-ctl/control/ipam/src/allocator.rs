@@ -118,7 +118,7 @@ pub(super) struct AllocatorLifecycle {
     pub(super) had_ring: bool,
     /// Whether the addresses of all attached containers are claimed.
     pub(super) knows_attached: bool,
-    /// Whether this host, if it is ephemeral, may use its addresses.
+    /// Whether an ephemeral host may use its addresses. Permanent hosts need no lease.
     pub(super) has_lease: bool,
     /// Whether the state was restored from a backup and may be outdated. Nothing is allocated until
     /// other hosts have brought it up to date.

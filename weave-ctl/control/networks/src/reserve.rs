@@ -88,10 +88,11 @@ fn reserve_size(pool: SubnetPool, hosts: u64) -> usize {
         .clamp(1, MAX_RESERVE)
 }
 
-/// Slots in which there is no network.
+/// Summary of the slots in which there is no network.
 struct FreeSlots {
     /// Number of free slots by arbiter.
     by_arbiter: BTreeMap<PeerName, usize>,
+    /// First free slot of which this host is the arbiter.
     first_own: Option<Cidr>,
 }
 

@@ -34,10 +34,10 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
     // Apply the egress rules of secondary addresses only to packets into the weave bridge. Another
     // container can get such an address while no daemon runs, and must not lose its outbound
     // traffic.
-    let into_bridge = format!("oifname \"{bridge}\" ");
+    let into_bridge = format!(r#"oifname "{bridge}" "#);
     // Apply their ingress rules to packets from the weave bridge, because masquerading hides those
     // clients from the target's secondary port.
-    let from_bridge = format!("iifname \"{bridge}\" ");
+    let from_bridge = format!(r#"iifname "{bridge}" "#);
     let primary = world
         .owners
         .iter()
@@ -74,39 +74,70 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
     }
 
     let denied = MarkText(DENIED);
-    let trusted = MarkText(TRUSTED);
-    // Skip untranslated packets to containers, because the BPF programs see their real endpoints.
-    let _ = writeln!(
-        text,
-        "chain judge {{\nmeta priority {trusted} return\nct state related return\n\
-         oifname \"{bridge}\" ct status & (snat | dnat) == 0 return"
-    );
-
+    let mut select_rules = String::new();
     for ((direction, ip, condition), jumps) in jumps.iter().rev() {
         let container = match direction {
             Direction::Egress => "ct original".to_owned(),
             Direction::Ingress => format!("meta priority != {denied} ct status snat ct reply"),
         };
         let _ = writeln!(
-            text,
+            select_rules,
             "{condition}{container} {ip} saddr vmap {{ {} }}",
             jumps.join(", ")
         );
     }
 
-    // Check new connections in postrouting, because masquerading is only decided after the first
-    // packet was forwarded. Check established ones in the forward hook, the only one that can send
-    // a reset. Behind br_netfilter that reset misses containers, so the daemon resets their sockets
-    // itself.
-    let _ = write!(
-        text,
-        "}}\nchain forward {{\ntype filter hook forward priority 10; policy accept;\n\
-         ct status confirmed tcp flags rst accept\nct status confirmed jump judge\n\
-         meta priority {denied} meta l4proto tcp reject with tcp reset\nmeta priority {denied} drop\n}}\n\
-         chain postrouting {{\ntype filter hook postrouting priority 110; policy accept;\n\
-         ct status & confirmed == 0 jump judge\nmeta priority {denied} drop\n}}\n"
-    );
-    Some(text)
+    Some(text + &judge_chain(bridge, &select_rules) + &hook_chains())
+}
+
+/// Returns the chain that sends a packet to the rules of its connection's containers, by way of
+/// `select_rules`. Three kinds of packets return early:
+///
+/// - Trusted packets, which a process on this host sent, or whose original sender has already been
+///   checked.
+/// - Related packets, such as ICMP errors, which connection tracking attributes to an existing
+///   connection.
+/// - Untranslated packets to containers, because the BPF programs see their real endpoints.
+fn judge_chain(bridge: &str, select_rules: &str) -> String {
+    let trusted = MarkText(TRUSTED);
+
+    format!(
+        r#"
+        chain judge {{
+            meta priority {trusted} return
+            ct state related return
+            oifname "{bridge}" ct status & (snat | dnat) == 0 return
+            {select_rules}
+        }}
+        "#
+    )
+}
+
+/// Returns the chains that pass packets to `judge` and enforce its verdict.
+///
+/// New connections are checked in postrouting, because masquerading is only decided after the first
+/// packet was forwarded. Established ones are checked in the forward hook, the only one that can
+/// send a reset. Behind br_netfilter that reset misses containers, so the daemon resets their
+/// sockets itself.
+fn hook_chains() -> String {
+    let denied = MarkText(DENIED);
+
+    format!(
+        r#"
+        chain forward {{
+            type filter hook forward priority 10; policy accept;
+            ct status confirmed tcp flags rst accept
+            ct status confirmed jump judge
+            meta priority {denied} meta l4proto tcp reject with tcp reset
+            meta priority {denied} drop
+        }}
+        chain postrouting {{
+            type filter hook postrouting priority 110; policy accept;
+            ct status & confirmed == 0 jump judge
+            meta priority {denied} drop
+        }}
+        "#
+    )
 }
 
 /// Writes one chain per tier for each of the [`RuleSet::readings`].
@@ -129,12 +160,12 @@ fn write_rule_set(text: &mut String, set: &RuleSet<'_>, number: usize) {
                 .as_ref()
                 .map_or("return".to_owned(), |next| format!("goto {next}"));
 
-            let _ = writeln!(text, "chain rules{number}_{at} {{");
+            let mut rules = String::new();
             if at == 0 && set.direction == Direction::Ingress {
-                let _ = writeln!(text, "meta priority set {}", MarkText(TRUSTED));
+                let _ = writeln!(rules, "meta priority set {}", MarkText(TRUSTED));
             }
             if at == first && count + 1 < set.readings.len() {
-                let _ = writeln!(text, "jump rules{number}_{end}");
+                let _ = writeln!(rules, "jump rules{number}_{end}");
             }
 
             for placed in *tier {
@@ -144,7 +175,7 @@ fn write_rule_set(text: &mut String, set: &RuleSet<'_>, number: usize) {
                 };
                 let mut write = |is_wanted: &dyn Fn(&RemoteEnd<'_>) -> bool, action: &str| {
                     for condition in conditions(set, placed, is_wanted) {
-                        let _ = writeln!(text, "{condition}{action}");
+                        let _ = writeln!(rules, "{condition}{action}");
                     }
                 };
                 match placed.rule.action {
@@ -160,9 +191,22 @@ fn write_rule_set(text: &mut String, set: &RuleSet<'_>, number: usize) {
                 }
             }
 
-            let _ = writeln!(text, "{pass}\n}}");
+            text.push_str(&tier_chain(number, at, &rules, &pass));
         }
     }
+}
+
+/// Returns the chain at position `at` of the rule set `number`. It holds the `rules` of one tier,
+/// and ends with the statement `pass` for the packets that they leave undecided.
+fn tier_chain(number: usize, at: usize, rules: &str, pass: &str) -> String {
+    format!(
+        r#"
+        chain rules{number}_{at} {{
+            {rules}
+            {pass}
+        }}
+        "#
+    )
 }
 
 /// Returns the statements of a rule that denies.
@@ -174,7 +218,7 @@ fn denial(placed: &PlacedRule<'_>) -> String {
         .take(MAX_COMMENT)
         .collect();
     format!(
-        "counter meta priority set {} return comment \"{name}\"",
+        r#"counter meta priority set {} return comment "{name}""#,
         MarkText(DENIED)
     )
 }

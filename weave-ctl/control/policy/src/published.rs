@@ -201,15 +201,29 @@ pub fn chain_for_other_hosts(world: &World) -> Option<String> {
         return None;
     }
 
-    let mut text = "chain other_hosts {\ntype filter hook forward priority 10; policy accept;\nct direction reply accept\n".to_owned();
+    let mut drop_closed = String::new();
     for (expression, elements) in closed {
         let _ = writeln!(
-            text,
+            drop_closed,
             "{expression} {{ {} }} counter drop",
             elements.join(", ")
         );
     }
-    Some(text + "}\n")
+
+    Some(other_hosts_chain(&drop_closed))
+}
+
+/// Returns the chain that applies `drop_closed` to all forwarded packets except replies.
+fn other_hosts_chain(drop_closed: &str) -> String {
+    format!(
+        r#"
+        chain other_hosts {{
+            type filter hook forward priority 10; policy accept;
+            ct direction reply accept
+            {drop_closed}
+        }}
+        "#
+    )
 }
 
 /// Returns the name of the chain with the published ports of one container, by the interface index
@@ -272,21 +286,55 @@ pub fn chains(world: &World, checked: CheckedInterfaces<'_>) -> Option<String> {
 
     let mut text = String::new();
     for (number, body) in bodies.iter().enumerate() {
-        let _ = writeln!(text, "chain published{number} {{\n{body}}}");
+        text += &clients_chain(number, body);
     }
 
     let mut jumps = String::new();
     for (name, body) in servers {
-        let _ = writeln!(text, "chain {name} {{\n{body}}}");
+        text += &server_chain(&name, &body);
         let _ = writeln!(jumps, "jump {name}");
     }
 
-    let _ = writeln!(
-        text,
-        "chain input {{\ntype filter hook input priority 10; policy accept;\niifname \"lo\" accept\n{jumps}}}"
-    );
+    text += &input_chain(&jumps);
 
     (!bodies.is_empty()).then(|| text + &impostor_chain(world, checked, &restricted))
+}
+
+/// Returns a chain with the [`client_rules`] of one or more published ports.
+fn clients_chain(number: usize, rules: &str) -> String {
+    format!(
+        r#"
+        chain published{number} {{
+            {rules}
+        }}
+        "#
+    )
+}
+
+/// Returns the chain that jumps to the rules for each published port of one container. It is
+/// separate, so that it can be flushed by its name ([`chain_of`]) when the container leaves.
+fn server_chain(name: &str, select_port: &str) -> String {
+    format!(
+        r#"
+        chain {name} {{
+            {select_port}
+        }}
+        "#
+    )
+}
+
+/// Returns the chain that passes packets for this host, and so for `docker-proxy`, to the chain of
+/// each container. The host's own packets are exempt.
+fn input_chain(jump_to_servers: &str) -> String {
+    format!(
+        r#"
+        chain input {{
+            type filter hook input priority 10; policy accept;
+            iifname "lo" accept
+            {jump_to_servers}
+        }}
+        "#
+    )
 }
 
 /// Returns the chain that drops packets with a forged source address on their way to the
@@ -300,26 +348,31 @@ fn impostor_chain(
     checked: CheckedInterfaces<'_>,
     restricted: &BTreeSet<String>,
 ) -> String {
+    let bridge = checked.bridge;
+    let group = checked.gateway_group;
+    let ports = join(restricted, ", ");
+    let wrong_bridge = source_rules(
+        world.secondary.keys(),
+        "fib saddr . iif oif missing counter drop",
+    );
+    let not_from_weave = source_rules(world.owners.keys(), "counter drop");
+
     format!(
-        "chain container_sources {{
-            iifname \"lo\" return
+        r#"
+        chain container_sources {{
+            iifname "lo" return
             {wrong_bridge}
-            iifname \"{bridge}\" return
+            iifname "{bridge}" return
             iifgroup {group:#x} return
             {not_from_weave}
-            iifname \"docker0\" fib saddr . iif oif missing counter drop
-            iifname \"br-*\" fib saddr . iif oif missing counter drop
+            iifname "docker0" fib saddr . iif oif missing counter drop
+            iifname "br-*" fib saddr . iif oif missing counter drop
         }}
         chain impostors {{
             type filter hook prerouting priority -150; policy accept;
             meta l4proto . th dport {{ {ports} }} fib daddr type {{ local, broadcast, multicast }} jump container_sources
         }}
-        ",
-        wrong_bridge = source_rules(world.secondary.keys(), "fib saddr . iif oif missing counter drop"),
-        not_from_weave = source_rules(world.owners.keys(), "counter drop"),
-        bridge = checked.bridge,
-        group = checked.gateway_group,
-        ports = join(restricted, ", "),
+        "#
     )
 }
 

@@ -88,14 +88,24 @@ pub fn chain(world: &World) -> Option<String> {
         }
     }
 
-    // Use priority 1001, after the chain that redirects queries for WeaveDNS to another port. Any
-    // query still addressed to port 53 is then for another server.
-    let chain = format!(
-        "chain other_dns {{\ntype filter hook input priority 1001; policy accept;\n\
-         meta l4proto {{ tcp, udp }} th dport 53 ip saddr . ip daddr {{ {} }} counter drop\n}}\n",
-        pairs.join(", ")
-    );
-    (!pairs.is_empty()).then_some(chain)
+    (!pairs.is_empty()).then(|| other_dns_chain(&pairs))
+}
+
+/// Returns the chain that drops DNS queries between these pairs of a sandbox and a server.
+///
+/// Its priority is 1001, after the chain that redirects queries for WeaveDNS to another port. Any
+/// query still addressed to port 53 is then for another server.
+fn other_dns_chain(pairs: &[String]) -> String {
+    let pairs = pairs.join(", ");
+
+    format!(
+        r#"
+        chain other_dns {{
+            type filter hook input priority 1001; policy accept;
+            meta l4proto {{ tcp, udp }} th dport 53 ip saddr . ip daddr {{ {pairs} }} counter drop
+        }}
+        "#
+    )
 }
 
 /// Returns an `inet` chain that rate-limits each sandbox, so that it cannot fill the queue of the
@@ -118,10 +128,19 @@ pub fn rate_chain(world: &World) -> Option<String> {
         }
     }
 
-    let chain = format!(
-        "chain dns_rate {{\ntype filter hook input priority 0; policy accept;\n{rules}}}\n"
-    );
-    (!rules.is_empty()).then_some(chain)
+    (!rules.is_empty()).then(|| dns_rate_chain(&rules))
+}
+
+/// Returns the chain that applies the rate limits of the sandboxes to packets for this host.
+fn dns_rate_chain(limits: &str) -> String {
+    format!(
+        r#"
+        chain dns_rate {{
+            type filter hook input priority 0; policy accept;
+            {limits}
+        }}
+        "#
+    )
 }
 
 /// Returns a value in the form that is gossiped: printable, and of a limited length. A malformed

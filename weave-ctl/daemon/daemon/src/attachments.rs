@@ -38,7 +38,7 @@ async fn list(
         endpoints.records(|record| wanted.states || !record.is_stopped()),
     );
     let stopped = async {
-        let Some(docker) = &docker else {
+        let Some(docker) = docker.as_ref().filter(|_| wanted.states) else {
             return Vec::new();
         };
         let listed = timeout(

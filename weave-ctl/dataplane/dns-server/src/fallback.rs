@@ -183,7 +183,7 @@ impl FallbackRelay {
         )
     }
 
-    /// Sends a query to a server in the container, over the transport on which it arrived.
+    /// Sends a query to a server in the container, over the transport that its client used.
     async fn ask(&self, server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
         let kind = self.socket.r#type()?;
         let socket = open_beside(&self.socket, kind).await?;

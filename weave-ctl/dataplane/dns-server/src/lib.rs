@@ -9,7 +9,7 @@
 //! queries that need other servers.
 //!
 //! - **Order of answers.** Addresses of unreachable hosts are left out, unless there are no others.
-//!   Queries over the weave bridge first receive the addresses in the client's own subnet. Then
+//!   Queries over the weave bridge first receive the addresses in the client's own subnet.
 //!   The addresses on this host come next. Each group is shuffled. On named networks the whole
 //!   answer is shuffled, without these groups.
 //! - **Restarts.** Names of a vanished peer are still answered for a minute

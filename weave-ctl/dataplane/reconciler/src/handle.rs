@@ -33,7 +33,8 @@ use crate::{Config, PendingInterface, RepairLog, TrafficRules};
 /// out.
 const REPORT_LIMIT: Duration = Duration::from_secs(10);
 
-/// Handle of the host. Cheap to clone.
+/// Handle of the reconciler, whose tasks keep this host's devices and rules in order. Cheap to
+/// clone.
 #[derive(Clone)]
 pub struct HostHandle(pub(crate) Arc<SharedHost>);
 

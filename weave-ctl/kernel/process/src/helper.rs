@@ -59,7 +59,8 @@ impl HelperProcess {
     fn has_process_name(&self, pid: i32) -> bool {
         let name = fs::read(format!("/proc/{pid}/comm"));
         // A process that has exited keeps its name until it is reaped. Its command line is empty
-        // though, so use that to tell whether it is alive.
+        // though, so use that to tell whether it is alive. One that is still exiting counts as
+        // alive, because it may not have closed its sockets yet.
         let is_alive = fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty())
             || crate::exiting::is_exiting(pid);
 

@@ -99,7 +99,7 @@ pub struct RouteOverlap {
     pub route: IpNetwork,
 }
 
-/// Container that has an address.
+/// What a finding about an address says of the container that has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressOwnerFacts {
     pub name: String,

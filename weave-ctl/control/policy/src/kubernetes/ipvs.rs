@@ -6,6 +6,7 @@
 //! chains here cover what those programs cannot see: packets that never leave, and packets that
 //! arrive from outside with the address of a pod.
 
+use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use super::node_ports::NODE_PORT_RANGE;
@@ -28,29 +29,46 @@ pub(super) fn chains(world: &World, bridge: &str) -> String {
         return String::new();
     }
 
+    source_chains(world, bridge) + &delivery_chains(world, bridge)
+}
+
+/// Returns the chains that drop requests which arrive from outside with the address of a pod,
+/// before IPVS translates them.
+fn source_chains(world: &World, bridge: &str) -> String {
     let forged_sources = forged_sources(world);
-    let host_backends = host_backends(world);
     let select_forged = select_exempt(world, "ipvs_source");
-    let select_delivered = select_exempt(world, "ipvs_delivered");
 
     format!(
-        "chain ipvs_source {{
+        r#"
+        chain ipvs_source {{
             {forged_sources}
         }}
         chain before_ipvs {{
             type filter hook input priority {BEFORE_IPVS}; policy accept;
-            iifname {{ \"{bridge}\", \"lo\" }} return
+            iifname {{ "{bridge}", "lo" }} return
             {select_forged}
         }}
+        "#
+    )
+}
+
+/// Returns the chains that apply the egress rules of pods to requests which IPVS delivers to this
+/// host itself.
+fn delivery_chains(world: &World, bridge: &str) -> String {
+    let host_backends = host_backends(world);
+    let select_delivered = select_exempt(world, "ipvs_delivered");
+
+    format!(
+        r#"
         chain ipvs_delivered {{
             {host_backends}
         }}
         chain after_ipvs {{
             type filter hook input priority {AFTER_IPVS}; policy accept;
-            iifname != \"{bridge}\" return
+            iifname != "{bridge}" return
             {select_delivered}
         }}
-        "
+        "#
     )
 }
 
@@ -62,22 +80,28 @@ pub(super) fn chains(world: &World, bridge: &str) -> String {
 /// skipped.
 fn select_exempt(world: &World, chain: &str) -> String {
     let (first, last) = NODE_PORT_RANGE.into_inner();
-    let mut rules = format!(
-        "ct direction reply return
-        ct state untracked return
-        fib daddr type != local return
-        meta l4proto {{ tcp, udp, sctp }} ct original proto-dst {first}-{last} goto {chain}
-        "
-    );
 
+    let mut skip_other_addresses = String::new();
     for address in &world.host {
         if world.exempt.get(address) != Some(&EgressExemption::VirtualServer) {
             let ip = family((*address).into());
-            rules += &format!("ct original {ip} daddr {address} return\n");
+            let _ = writeln!(
+                skip_other_addresses,
+                "ct original {ip} daddr {address} return"
+            );
         }
     }
 
-    rules + &format!("goto {chain}")
+    format!(
+        r#"
+        ct direction reply return
+        ct state untracked return
+        fib daddr type != local return
+        meta l4proto {{ tcp, udp, sctp }} ct original proto-dst {first}-{last} goto {chain}
+        {skip_other_addresses}
+        goto {chain}
+        "#
+    )
 }
 
 /// Returns rules that drop packets with a forged pod source address, which network policy would
@@ -86,7 +110,7 @@ fn forged_sources(world: &World) -> String {
     let mut rules = String::new();
     for subnet in &world.subnets {
         let ip = family(subnet.ip().into());
-        rules += &format!("{ip} saddr {subnet} counter drop\n");
+        let _ = writeln!(rules, "{ip} saddr {subnet} counter drop");
     }
 
     rules
@@ -110,11 +134,12 @@ fn host_backends(world: &World) -> String {
             let allowed = allowed_backends(world, workload, pod);
             if !allowed.is_empty() {
                 let allowed = join(allowed, ", ");
-                rules += &format!(
-                    "{ip} saddr {pod} {ip} daddr . meta l4proto . th dport {{ {allowed} }} return\n"
+                let _ = writeln!(
+                    rules,
+                    "{ip} saddr {pod} {ip} daddr . meta l4proto . th dport {{ {allowed} }} return"
                 );
             }
-            rules += &format!("{ip} saddr {pod} counter drop\n");
+            let _ = writeln!(rules, "{ip} saddr {pod} counter drop");
         }
     }
 

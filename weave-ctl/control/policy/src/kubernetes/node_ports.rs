@@ -178,7 +178,11 @@ impl<'a> DenialEvaluator<'a> {
         }
 
         let (first, last) = NODE_PORT_RANGE.into_inner();
-        format!("{text}meta l4proto {{ tcp, udp, sctp }} th dport {first}-{last} goto denied\n")
+        let _ = writeln!(
+            text,
+            "meta l4proto {{ tcp, udp, sctp }} th dport {first}-{last} goto denied"
+        );
+        text
     }
 }
 
@@ -208,24 +212,31 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
 /// Returns the chain that preserves the source address of connections that this node translates for
 /// its own pods. Masquerading is unnecessary because their replies cross this node's bridge anyway,
 /// unless a pod connects to itself.
+///
+/// The first chain that translates wins; those of kube-proxy and portmap have the priority 100.
+/// IPVS doesn't set the status `dnat`, so its connections are recognised by the mark with which
+/// kube-proxy asks for masquerading.
 fn own_node(pods: &[IpAddr], bridge: &str) -> String {
-    // The first chain that translates wins; those of kube-proxy and portmap have the priority 100.
-    // IPVS doesn't set the status `dnat`, so its connections are recognised by the mark with which
-    // kube-proxy asks for masquerading.
-    let mut text = format!(
-        "chain keep_source {{\ntype nat hook postrouting priority 90; policy accept;\n\
-         oifname != \"{bridge}\" return\nct status & dnat == 0 meta mark 0 return\n"
-    );
-
+    let mut keep_sources = String::new();
     for pod in pods {
         let ip = family((*pod).into());
         // Clear kube-proxy's mark too, or the outer tunnel packet would be masqueraded.
         let _ = writeln!(
-            text,
+            keep_sources,
             "{ip} saddr {pod} {ip} daddr != {pod} meta mark set 0 snat {ip} to {pod}"
         );
     }
-    text + "}\n"
+
+    format!(
+        r#"
+        chain keep_source {{
+            type nat hook postrouting priority 90; policy accept;
+            oifname != "{bridge}" return
+            ct status & dnat == 0 meta mark 0 return
+            {keep_sources}
+        }}
+        "#
+    )
 }
 
 /// Returns the chains that close ports of other nodes to the pods that a `Deny` rule restricts.
@@ -249,7 +260,7 @@ fn other_nodes(world: &World, pods: &[IpAddr]) -> String {
         let nodes = join(others, ", ");
         if !nodes.is_empty() {
             let clients = join(clients, ", ");
-            let _ = writeln!(text, "chain pods{number} {{\n{rules}}}");
+            text += &pods_chain(number, &rules);
             let _ = writeln!(
                 jumps,
                 "{ip} saddr {{ {clients} }} {ip} daddr {{ {nodes} }} goto pods{number}"
@@ -261,12 +272,44 @@ fn other_nodes(world: &World, pods: &[IpAddr]) -> String {
         return text;
     }
 
-    format!(
-        "chain denied {{\nct state established meta l4proto tcp reject with tcp reset\ncounter drop\n}}\n\
-         {text}chain requests {{\n{jumps}}}\n{forward}{output}",
-        forward = request_hook("forward"),
+    [
+        DENIED_CHAIN,
+        &text,
+        &requests_chain(&jumps),
+        &request_hook("forward"),
         // IPVS sends the packets that it has translated as if they were the host's own.
-        output = request_hook("output"),
+        &request_hook("output"),
+    ]
+    .concat()
+}
+
+/// Chain for denied requests. It resets established TCP connections, and drops everything else.
+const DENIED_CHAIN: &str = r#"
+    chain denied {
+        ct state established meta l4proto tcp reject with tcp reset
+        counter drop
+    }
+    "#;
+
+/// Returns the chain for a group of pods to which the same ports of other nodes are closed.
+fn pods_chain(number: usize, rules: &str) -> String {
+    format!(
+        r#"
+        chain pods{number} {{
+            {rules}
+        }}
+        "#
+    )
+}
+
+/// Returns the chain that passes a restricted pod's requests for other nodes to its group's chain.
+fn requests_chain(select_group: &str) -> String {
+    format!(
+        r#"
+        chain requests {{
+            {select_group}
+        }}
+        "#
     )
 }
 
@@ -274,11 +317,12 @@ fn other_nodes(world: &World, pods: &[IpAddr]) -> String {
 /// because those to masqueraded clients can go to any port of a node.
 fn request_hook(hook: &str) -> String {
     format!(
-        "chain {hook} {{
+        r#"
+        chain {hook} {{
             type filter hook {hook} priority 10; policy accept;
             ct direction original goto requests
             tcp flags & (syn | ack) == syn goto requests
         }}
-        "
+        "#
     )
 }

@@ -69,7 +69,7 @@ impl FlowQuota {
         self.0[FlowClass::classify(key, decision) as usize] -= weight(decision);
     }
 
-    /// Returns whether the share of a flow is more than three quarters full.
+    /// Returns whether the class of a flow has used more than three quarters of its quota.
     pub(super) fn is_nearly_full(&self, key: &OvsFlowKey, decision: &FlowDecision) -> bool {
         let class = FlowClass::classify(key, decision);
         self.0[class as usize] > class.share() * 3 / 4
