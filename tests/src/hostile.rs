@@ -349,7 +349,7 @@ pub fn send_policy_records(attacker: &Host, victim: &Host, records: &[Value]) ->
 }
 
 /// Returns a topology message in which all real peers have the highest version and no connections.
-/// It also contains the attacker.
+/// The message also lists the attacker.
 fn forged_topology(
     attacker: &PeerFeatures,
     victims: &[(Ipv4Addr, PeerName)],

@@ -51,7 +51,7 @@ const DISCOVERY_HOP_LIMIT: u8 = 255;
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
 pub struct AllowedKey {
-    /// Selects the table within the map: [`AllowedKey::HOLDERS`], or a host's short ID added to
+    /// Selects the table within the map: [`AllowedKey::RECEIVERS`], or a host's short ID added to
     /// [`AllowedKey::GRANTS`] or [`AllowedKey::HIDDEN`].
     space: u64,
     ip: Ipv6,

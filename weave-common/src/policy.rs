@@ -255,7 +255,8 @@ pub struct AddressIdentity {
     /// Number of the address's class. Addresses that all rules treat alike share one identity.
     pub identity: u32,
     /// Identifies the container that has the address, and changes when the address is reassigned.
-    /// It is [`AddressIdentity::HOST`] for this host, and 0 for addresses outside the network.
+    /// The value is [`AddressIdentity::HOST`] for this host, and 0 for addresses outside the
+    /// network.
     pub owner: u32,
 }
 

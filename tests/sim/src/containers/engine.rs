@@ -174,7 +174,7 @@ pub(super) struct ContainerRun {
 pub(super) enum PortPlace {
     /// Docker has asked for its address, and has yet to create it.
     Promised,
-    /// It is on Docker's bridge, where it cannot reach anything.
+    /// The veth is on Docker's bridge, where it cannot reach anything.
     DockerBridge,
     WeaveBridge,
 }

@@ -73,8 +73,8 @@ pub(crate) enum NetworkMessage {
     Propose(Network),
     /// Answers a proposal.
     Decide(Network, ProposalVerdict),
-    /// Asks the receiver to drop its [`NetworkHolder::User`] use of a network, for `weave network
-    /// rm`.
+    /// Asks the receiver to drop its [`NetworkReference::User`] use of a network, for `weave
+    /// network rm`.
     Remove(NetworkName),
 }
 

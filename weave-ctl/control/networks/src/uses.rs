@@ -1,7 +1,7 @@
 //! The networks that this host uses, and why.
 //!
-//! Each reason is a `NetworkHolder`: the user has created the network, a Docker network refers to
-//! it, or the host has addresses in it. The host stops using a network when its last reason is
+//! Each reason is a `NetworkReference`: the user has created the network, a Docker network refers
+//! to it, or the host has addresses in it. The host stops using a network when its last reason is
 //! gone.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -149,7 +149,7 @@ impl NetworkUses {
         self.release(&NetworkReference::User, |network| network.name == *name);
     }
 
-    /// Updates [`NetworkHolder::Addresses`], so that it is set on exactly the networks in which
+    /// Updates [`NetworkReference::Addresses`], so that it is set on exactly the networks in which
     /// this host has an address or a lease. Returns the addresses that are in no named network.
     pub(crate) fn follow_addresses(
         &mut self,
@@ -183,7 +183,7 @@ impl NetworkUses {
         others
     }
 
-    /// Moves [`NetworkHolder::User`] from each superseded network to the older network with the
+    /// Moves [`NetworkReference::User`] from each superseded network to the older network with the
     /// same name. The superseded network then disappears with its last container.
     pub(crate) fn follow_winners(&mut self, now: Now, table: &Networks) {
         for entry in table.all() {

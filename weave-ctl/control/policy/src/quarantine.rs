@@ -19,7 +19,7 @@ use crate::world::World;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnerClaim {
     pub address: IpAddr,
-    /// [`AddressOwner::instance`](crate::world::AddressHolder::instance) of the container, or any
+    /// [`AddressOwner::instance`](crate::world::AddressOwner::instance) of the container, or any
     /// other number for the host itself.
     pub instance: u64,
 }

@@ -55,8 +55,8 @@ struct PortState {
     pinned: Option<Mac>,
     /// Description of the port, if its container may send from further networks.
     with_sources: Option<PortInfo>,
-    /// Refers to the port's `PortHold`. While that exists, the port waits for its rules and must
-    /// stay down.
+    /// Refers to the port's `PortDownGuard`. While that exists, the port waits for its rules and
+    /// must stay down.
     admission: Weak<()>,
     condition: PortCondition,
 }

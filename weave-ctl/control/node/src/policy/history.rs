@@ -129,7 +129,7 @@ impl OwnerHistory {
 
     /// Assigns an address to a local container, or to the host itself if `workload` is `None`.
     /// `concerned` lists the hosts that must confirm the change, because their verdicts depend on
-    /// one of the [`Self::other_holders`].
+    /// one of the [`Self::other_owners`].
     pub(super) fn assign(
         &mut self,
         unix_ms: u64,

@@ -1,7 +1,7 @@
 //! Maps Docker networks to weave's named networks (control.md 4.9).
 //!
 //! Docker doesn't tell a plugin the name of a network, so the name is looked up in Docker's API.
-//! This host stays registered as a user (`NetworkHolder`) of a named network for as long as a
+//! This host stays registered as a user (`NetworkReference`) of a named network for as long as a
 //! Docker network has that name. That can be a bridge with weave's IPAM driver, or a network of
 //! Weave Net's drivers whose subnet is in the address pool for named networks.
 
