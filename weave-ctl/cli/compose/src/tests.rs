@@ -182,6 +182,16 @@ fn ipv4_settings_stay_and_those_of_ipv6_are_dropped() {
     assert!(services_section(&with_address, "").contains(r#"{"back":{"ipv6_address":""}}"#));
 }
 
+/// Docker fails a container's start if it announces an address while weave moves the veth.
+#[test]
+fn docker_announces_no_addresses_even_if_the_project_asks_for_it() {
+    const OPTION: &str = "com.docker.network.advertise_addr_nmsgs";
+
+    let request = docker_request(&format!("driver_opts: {{{OPTION}: '3'}}"));
+
+    assert_eq!(request["Options"][OPTION], "0");
+}
+
 #[test]
 fn docker_gets_ipv6_if_the_project_asks_for_it_and_always_a_gateway() {
     let mode = "com.docker.network.bridge.gateway_mode_ipv4";

@@ -29,6 +29,12 @@ pub const MTU: &str = "com.docker.network.driver.mtu";
 /// Option that lists the host interfaces which may send to a Docker bridge's containers. It must
 /// name the weave bridge, because frames between containers cross that.
 pub const TRUSTED_INTERFACES: &str = "com.docker.network.bridge.trusted_host_interfaces";
+/// Option with the number of gratuitous ARP messages that Docker 28 sends for a new interface.
+///
+/// weave sets it to 0, and announces the addresses itself. The kernel refuses such a message at the
+/// moment in which weave takes the veth down to move it, and Docker then fails the container's
+/// start.
+pub(crate) const ANNOUNCEMENTS: &str = "com.docker.network.advertise_addr_nmsgs";
 /// Option with comma-separated addresses that are given only to containers that request them.
 /// Docker's allocator starts at the bottom of a subnet, so users assume that high addresses stay
 /// free. weave allocates from the whole subnet, so such addresses must be reserved explicitly.

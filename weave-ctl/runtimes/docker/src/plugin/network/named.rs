@@ -9,7 +9,7 @@ use weave_types::address::Cidr;
 use super::{InspectedNetwork, delete, users};
 use crate::client::{self, DockerError};
 use crate::plugin::listing::BRIDGE;
-use crate::plugin::options::{MTU, TRUSTED_INTERFACES};
+use crate::plugin::options::{ANNOUNCEMENTS, MTU, TRUSTED_INTERFACES};
 use crate::plugin::record::PluginRecord;
 
 /// Network that Docker already has.
@@ -120,6 +120,7 @@ pub async fn create(plugin: &PluginRecord, created: &CreatedNetwork) -> Result<(
 #[must_use]
 pub fn bridge_options(created: &CreatedNetwork) -> Map<String, Value> {
     Map::from_iter([
+        (ANNOUNCEMENTS.to_owned(), "0".into()),
         (MTU.to_owned(), created.mtu.to_string().into()),
         (
             TRUSTED_INTERFACES.to_owned(),
