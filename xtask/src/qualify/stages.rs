@@ -64,8 +64,9 @@ pub const STAGES: &[QualifyStage] = &[
     QualifyStage::new("esp-and-verifier", Tier::Gate, &["test --kernel 6.12 esp-and-verifier --allow-flaky"]).beside_next(),
     QualifyStage::new("gate-tests", Tier::Gate, &["test --tier gate --allow-flaky"]),
 
-    QualifyStage::new("ipvs-on-6.12", Tier::Nightly, &["test --kernel 6.12 ipvs"]).beside_next(),
     QualifyStage::new("nightly-tests", Tier::Nightly, &["test --tier nightly --allow-flaky"]),
+    // This runs alone, because an emulated Kubernetes cluster can miss its time limit beside other tests.
+    QualifyStage::new("ipvs-on-6.12", Tier::Nightly, &["test --kernel 6.12 ipvs"]),
     QualifyStage::new("start-on-docker-20", Tier::Nightly, &["test container-start --allow-flaky"]).with(&[DOCKER_20]),
     QualifyStage::new("smoke-on-5.10", Tier::Nightly, &["test --kernel 5.10 smoke --allow-flaky"]).beside_next(),
     QualifyStage::new("datapaths-on-6.12", Tier::Nightly, &["test --kernel 6.12 core-datapaths --allow-flaky"]),
