@@ -10,6 +10,7 @@ use std::fs;
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
 use weave_tests::compose::in_parallel;
 use weave_tests::echo;
 use weave_tests::lab::{HostPlacement, Plan, target_dir};
@@ -139,7 +140,7 @@ fn check_cluster(scene: &Scene<'_>) -> Result<()> {
             host.sh(HAS_KEPT_ALL).map(Some)
         })?;
         wait_for(&format!("the health of {name}"), LIMIT, || {
-            host.sh("weave doctor").map(Some)
+            check_health(host).map(Some)
         })?;
     }
 
@@ -150,6 +151,22 @@ fn check_cluster(scene: &Scene<'_>) -> Result<()> {
     admin
         .sh("weave hosts | grep ^worker | grep -v unencrypted")
         .map(drop)
+}
+
+/// Checks that `doctor` finds nothing to repair. It may report the packets that this test keeps
+/// sending to other networks, as it does once a daemon has run for a minute.
+fn check_health(host: &Systemd<'_>) -> Result<()> {
+    let report: Value = serde_json::from_str(&host.sh("weave doctor --json || true")?)?;
+
+    for finding in report["findings"].as_array().context("no findings")? {
+        let is_about_intruders = finding["id"] == "drops-rising"
+            && finding["what"].to_string().contains("(other_network)");
+        ensure!(
+            finding["severity"] == "note" || is_about_intruders,
+            "{finding}"
+        );
+    }
+    Ok(())
 }
 
 struct Container {

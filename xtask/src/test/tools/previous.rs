@@ -14,8 +14,6 @@ use crate::vm::Arch;
 pub(crate) const PACKAGE: &str = "previous/package";
 /// Environment variable that names another commit to upgrade from.
 const VARIABLE: &str = "WEAVE_PREVIOUS";
-/// File that was added by the first commit with recorded samples of the formats.
-const FIRST_SAMPLE: &str = "tests/data/options.txt";
 
 /// Builds the package, unless an earlier call has. A development build has the formats of a
 /// release, and needs no link-time optimisation.
@@ -67,8 +65,8 @@ fn xtask_in(source: &Path) -> Command {
     command
 }
 
-/// Returns the commit of the last release with another version, or else the first one with recorded
-/// samples.
+/// Returns the commit of the last release with another version, or else the first one with the
+/// current layout of the BPF maps.
 fn commit() -> Option<String> {
     let own_tag = concat!("--exclude=v", env!("CARGO_PKG_VERSION"));
     let name = env::var(VARIABLE)
@@ -82,21 +80,25 @@ fn commit() -> Option<String> {
                 own_tag,
             ])
         })
-        .or_else(first_with_samples)?;
+        .or_else(first_with_current_maps)?;
     git(&["rev-parse", "--verify", &format!("{name}^{{commit}}")])
 }
 
-fn first_with_samples() -> Option<String> {
-    // The oldest commit of a shallow clone seems to add every file, and has no parent.
-    git(&[
+/// Before the first release, this commit stands in for the previous one. Earlier commits were never
+/// published, and their maps cannot be adopted.
+fn first_with_current_maps() -> Option<String> {
+    let commit = git(&[
         "log",
-        "-1",
-        "--min-parents=1",
-        "--diff-filter=A",
+        "--max-count=1",
         "--format=%H",
+        "-Gconst MAP_VERSION",
         "--",
-        FIRST_SAMPLE,
-    ])
+        "weave-common",
+    ])?;
+
+    // The oldest commit of a shallow clone seems to add every line, and has no parent.
+    git(&["rev-parse", "--verify", &format!("{commit}^")])?;
+    Some(commit)
 }
 
 fn git(args: &[&str]) -> Option<String> {
