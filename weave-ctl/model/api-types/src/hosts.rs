@@ -112,6 +112,7 @@ pub struct RefusedResource {
 #[serde(rename_all = "PascalCase")]
 pub struct LeaseStatus {
     /// Nickname of the admin that renews the lease.
+    #[serde(rename = "Lessor")]
     pub lease_server: String,
     /// How long the host may be absent before the cluster removes it.
     pub absence_seconds: u64,
@@ -130,7 +131,7 @@ pub struct Host {
     pub key: String,
     pub role: Role,
     /// Key of the admin that renews the host's lease, if the host is an ephemeral member.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "Lessor", default, skip_serializing_if = "Option::is_none")]
     pub lease_server: Option<String>,
     /// Projects to which the host is limited; empty for no limit.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -1048,7 +1048,7 @@ fn a_grant_is_not_the_first_advice_while_a_revoked_host_has_addresses() {
 fn an_absent_admin_is_reported_with_the_hosts_that_have_leases_from_it() {
     for (last_seen, is_reported) in [(0, false), (70, true)] {
         let admin = json!({"NickName": "two", "Name": TWO, "Key": "aa", "Role": "admin", "Addresses": [], "LastSeenSeconds": last_seen});
-        let lessee = json!({"NickName": "job", "Name": "", "Key": "bb", "Role": "ephemeral", "LeaseServer": "aa", "Addresses": []});
+        let lessee = json!({"NickName": "job", "Name": "", "Key": "bb", "Role": "ephemeral", "Lessor": "aa", "Addresses": []});
         let cluster = json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": [admin, lessee]});
 
         let found = with(&[("/Cluster", cluster)], &host());

@@ -96,7 +96,7 @@ fn cluster() -> weave_api_types::hosts::Cluster {
     });
     let cluster = serde_json::json!({
         "Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": hosts,
-        "Lease": {"LeaseServer": "admin", "AbsenceSeconds": 60, "SecondsLeft": 40},
+        "Lease": {"Lessor": "admin", "AbsenceSeconds": 60, "SecondsLeft": 40},
     });
     serde_json::from_value(cluster).unwrap()
 }
