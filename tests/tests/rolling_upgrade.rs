@@ -10,7 +10,7 @@ use std::fs;
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 use weave_tests::compose::in_parallel;
 use weave_tests::echo;
 use weave_tests::lab::{HostPlacement, Plan, target_dir};
@@ -157,6 +157,11 @@ fn check_cluster(scene: &Scene<'_>) -> Result<()> {
 /// sending to other networks, as it does once a daemon has run for a minute.
 fn check_health(host: &Systemd<'_>) -> Result<()> {
     let report: Value = serde_json::from_str(&host.sh("weave doctor --json || true")?)?;
+
+    for unchecked in ["silent", "gaps"] {
+        let is_empty = report[unchecked] == json!([]) || report[unchecked] == json!({});
+        ensure!(is_empty, "not everything was checked: {report}");
+    }
 
     for finding in report["findings"].as_array().context("no findings")? {
         let is_about_intruders = finding["id"] == "drops-rising"
