@@ -10,7 +10,7 @@ use std::fs;
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::{Value, json};
+use serde_json::Value;
 use weave_tests::compose::in_parallel;
 use weave_tests::echo;
 use weave_tests::lab::{HostPlacement, Plan, target_dir};
@@ -156,12 +156,9 @@ fn check_cluster(scene: &Scene<'_>) -> Result<()> {
 /// Checks that `doctor` finds nothing to repair. It may report the packets that this test keeps
 /// sending to other networks, as it does once a daemon has run for a minute.
 fn check_health(host: &Systemd<'_>) -> Result<()> {
-    let report: Value = serde_json::from_str(&host.sh("weave doctor --json || true")?)?;
-
-    for unchecked in ["silent", "gaps"] {
-        let is_empty = report[unchecked] == json!([]) || report[unchecked] == json!({});
-        ensure!(is_empty, "not everything was checked: {report}");
-    }
+    // Status 1 means that there are findings. Status 2, an unknown state, still fails the test.
+    let printed = host.sh("weave doctor --json || [ $? = 1 ]")?;
+    let report: Value = serde_json::from_str(&printed)?;
 
     for finding in report["findings"].as_array().context("no findings")? {
         let is_about_intruders = finding["id"] == "drops-rising"
