@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
+use weave_host_net::weave_link::UNFINISHED_GROUP;
 use weave_tests::echo::{Client, Protocol, Server, check_closed};
 use weave_tests::engine::Engine;
 use weave_tests::lab::{Host, Plan, Underlay, netns};
@@ -428,6 +429,31 @@ fn docker_shares_a_named_network_with_the_host_and_other_runtimes() {
                 Ok(is_clean.then_some(()))
             },
         )
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_next_daemon_opens_a_veth_whose_move_was_interrupted() {
+    Plan::mesh(1).test("netmoved", |lab| {
+        let host = lab.host(1)?;
+        let engine = Engine::start(host)?;
+        engine.launch(&[])?;
+        engine.sh("weave-ctl network create shop")?;
+        engine.run("web", "shop")?;
+        engine.run("client", "shop")?;
+        engine.wait_ping("client", "web")?;
+
+        // Between its move to the weave bridge and its rules, a port is down and unfinished.
+        host.kill_daemon()?;
+        host.sh(&format!(
+            "for port in $(ip -brief link | grep -o '^vethwln[0-9a-f]*'); do
+                 ip link set $port down group {UNFINISHED_GROUP}
+             done"
+        ))?;
+
+        engine.launch(&[])?;
+        engine.wait_ping("client", "web")
     });
 }
 

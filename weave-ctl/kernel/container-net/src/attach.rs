@@ -15,7 +15,7 @@ use weave_firewall::multicast;
 use weave_host_net::bandwidth::{self, BandwidthLimits};
 use weave_host_net::bridge::{self, HOST_END};
 use weave_host_net::identity::PortIdentity;
-use weave_host_net::weave_link::{UNFINISHED_GROUP, WeaveLink};
+use weave_host_net::weave_link::WeaveLink;
 use weave_host_net::{ipv6, pair};
 use weave_netlink::link::{Link, check_name};
 use weave_netlink::routes::{self, Route};
@@ -190,9 +190,6 @@ impl ContainerPair {
 }
 
 /// Creates the pair, with the container end in its namespace under its final name.
-///
-/// The host end is marked as unfinished until it is configured. That keeps other tasks from
-/// bringing it up, and lets the daemon delete it after a crash.
 async fn create_pair(
     nl: &Netlink,
     request: &AttachRequest<'_>,
@@ -205,7 +202,7 @@ async fn create_pair(
         .append_extra_attribute(LinkAttribute::NetNsFd(request.ns.as_fd().as_raw_fd()));
     let guest_end = port.replace(HOST_END, GUEST_END);
 
-    pair::create(nl, bridge, port, &guest_end, guest, *mac, UNFINISHED_GROUP).await
+    pair::create(nl, bridge, port, &guest_end, guest, *mac).await
 }
 
 /// The addresses of a container's interface, including those that are about to be added.
@@ -297,8 +294,7 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     }
 
     if created {
-        let action = format!("finish {}", host.name);
-        nl.set(&action, host.index, LinkAttribute::Group(0)).await?;
+        pair::finish(nl, host).await?;
     }
 
     Ok(())

@@ -2,10 +2,11 @@
 
 use std::net::Ipv4Addr;
 
+use netlink_packet_route::link::LinkAttribute;
 use rtnetlink::LinkUnspec;
 use weave_host_net::device_names::PLUGIN_HOST_END;
 use weave_host_net::identity::PortIdentity;
-use weave_host_net::weave_link::WeaveLink;
+use weave_host_net::weave_link::{UNFINISHED_GROUP, WeaveLink};
 use weave_host_net::{bridge, ipv6, pair};
 use weave_netlink::link::Link;
 use weave_netlink::{NetError, Netlink, Netns};
@@ -111,8 +112,9 @@ pub async fn hold(nl: &Netlink, veth: &Link) -> Result<(), NetError> {
     Ok(())
 }
 
-/// Moves the host end of a veth to the weave bridge, and renames it to `port`. It stays down until
-/// [`open`] is called.
+/// Moves the host end of a veth to the weave bridge, and renames it to `port`. It stays down, and
+/// marked as unfinished, until [`open`] is called. The mark keeps the reconciler from bringing the
+/// port up before it has its rules.
 ///
 /// # Errors
 /// If the veth or the weave bridge is gone, or the kernel refuses.
@@ -134,6 +136,7 @@ pub async fn adopt(
     let moved = LinkUnspec::new_with_index(veth.index)
         .name(port)
         .mtu(bridge::MAX_MTU)
+        .append_extra_attribute(LinkAttribute::Group(UNFINISHED_GROUP))
         .controller(weave_bridge.index)
         .build();
     nl.change_link(
@@ -148,5 +151,35 @@ pub async fn adopt(
 /// # Errors
 /// If the port is gone, or the kernel refuses.
 pub async fn open(nl: &Netlink, port: &str) -> Result<(), NetError> {
-    nl.set_up(&nl.link(port).await?).await
+    let port = nl.link(port).await?;
+
+    nl.set_up(&port).await?;
+    pair::finish(nl, &port).await
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use weave_net_testkit::{ip, new_host};
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn an_adopted_veth_is_unfinished_until_it_is_opened() {
+        let nl = new_host().await;
+        ip(nl.ns(), "link add weave type bridge").await;
+        ip(nl.ns(), "link add veth1 up type veth peer name veth2").await;
+        let veth = nl.link("veth1").await.unwrap();
+        let identity = PortIdentity::new([2, 0, 0, 0, 0, 1], [[10, 32, 0, 1].into()]);
+
+        adopt(&nl, &veth, "weave", "vethwln1", &identity)
+            .await
+            .unwrap();
+        let port = nl.link("vethwln1").await.unwrap();
+        assert!(port.is_unfinished() && !port.up, "{port:?}");
+
+        open(&nl, "vethwln1").await.unwrap();
+        let port = nl.link("vethwln1").await.unwrap();
+        assert!(!port.is_unfinished() && port.up, "{port:?}");
+    }
 }

@@ -126,7 +126,7 @@ pub async fn create(
     let bridge = bridge::find(nl, bridge).await?;
     let guest_end = guest_end(port);
     let guest = LinkUnspec::new_with_name(&guest_end).mtu(bridge.mtu);
-    pair::create(nl, &bridge, port, &guest_end, guest, Some(mac), 0).await?;
+    pair::create(nl, &bridge, port, &guest_end, guest, Some(mac)).await?;
 
     let host = nl.link(port).await?;
     let addrs = ipv6::complete(ipv6::range_of(&bridge), addrs);
@@ -146,7 +146,8 @@ pub async fn create(
             .seen_as(substitute_mac)
             .write(nl, host.index)
             .await?;
-        nl.set_up(&host).await
+        nl.set_up(&host).await?;
+        pair::finish(nl, &host).await
     };
 
     let prepared = prepare.await;

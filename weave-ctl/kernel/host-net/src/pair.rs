@@ -13,6 +13,7 @@ use weave_netlink::link::{Link, check_name};
 use weave_netlink::{Mac, NetError, Netlink};
 
 use crate::bridge::{MAX_MTU, is_port};
+use crate::weave_link::UNFINISHED_GROUP;
 
 /// Maximum size of a GSO packet from a container, in bytes: the maximum of IPv4 less 64 bytes for
 /// the outer headers, rounded down to a multiple of 64.
@@ -82,10 +83,12 @@ pub async fn netkit_namespaces(nl: &Netlink) -> Result<Vec<i32>, NetError> {
 
 /// Creates a pair whose container end is described by `guest`.
 ///
-/// The host end is a bridge port from the start, and belongs to the interface group `group`. It
-/// has the maximum MTU, so that packets too big for the overlay reach the BPF program, which
-/// replies with ICMP, instead of being dropped within the pair. `host_end` is its name, whereas
-/// `guest_end` is only used in error messages.
+/// The host end is a bridge port from the start. It has the maximum MTU, so that packets too big
+/// for the overlay reach the BPF program, which replies with ICMP, instead of being dropped within
+/// the pair. `host_end` is its name, whereas `guest_end` is only used in error messages.
+///
+/// The host end is marked as unfinished until [`finish`] is called. That keeps the reconciler from
+/// bringing it up, and lets the next daemon delete it after a crash.
 ///
 /// # Errors
 /// Fails if `host_end` is not a valid name, or the kernel refuses to create the pair.
@@ -96,7 +99,6 @@ pub async fn create(
     guest_end: &str,
     mut guest: LinkMessageBuilder<LinkUnspec>,
     mac: Option<Mac>,
-    group: u32,
 ) -> Result<(), NetError> {
     check_name(host_end)?;
 
@@ -118,7 +120,7 @@ pub async fn create(
         .name(host_end)
         .mtu(MAX_MTU)
         .controller(bridge.index)
-        .append_extra_attribute(LinkAttribute::Group(group))
+        .append_extra_attribute(LinkAttribute::Group(UNFINISHED_GROUP))
         .set_info_data(data);
 
     let created = nl.create_link("create it", with_one_queue(host)).await;
@@ -127,6 +129,15 @@ pub async fn create(
         guest: guest_end.to_owned(),
         source: Box::new(error),
     })
+}
+
+/// Removes the mark of an unfinished port. From then on, the reconciler repairs it.
+///
+/// # Errors
+/// Fails if the port is gone, or the kernel refuses.
+pub async fn finish(nl: &Netlink, port: &Link) -> Result<(), NetError> {
+    let action = format!("finish {}", port.name);
+    nl.set(&action, port.index, LinkAttribute::Group(0)).await
 }
 
 /// Builds the message for an end with one queue. By default veth creates a queue for each CPU, and

@@ -10,12 +10,13 @@
 use std::net::IpAddr;
 
 use futures_util::future::join_all;
-use weave_container_net::{attach, container, former_addresses, namespaces, ps};
+use weave_container_net::{attach, container, docker_veth, former_addresses, namespaces, ps};
 use weave_host_net::bandwidth::{self, BandwidthLimits};
 use weave_host_net::bridge::{HOST_END, is_port};
 use weave_host_net::device_names::PLUGIN_HOST_END;
 use weave_host_net::identity::PortIdentity;
 use weave_host_net::marks::DeviceMark;
+use weave_host_net::pair;
 use weave_host_net::weave_link::WeaveLink;
 use weave_netlink::link::Link;
 use weave_netlink::routes::{self, Route};
@@ -36,11 +37,23 @@ impl Endpoints {
         let mut ports = state.nl.links().await?;
         ports.retain(|link| link.is_pair() && is_port(&link.name));
 
-        // Delete the ports that the previous daemon was still attaching when it exited. If such a
+        // Delete the ports that the previous daemon was still creating when it exited. If such a
         // port has a saved record, it is created again later.
-        let unfinished: Vec<_> = ports.extract_if(.., |port| port.is_unfinished()).collect();
-        for port in unfinished {
+        let half_created: Vec<_> = ports
+            .extract_if(.., |port| {
+                port.is_unfinished() && !docker_veth::is_adopted(&port.name)
+            })
+            .collect();
+        for port in half_created {
             state.deleter.delete(&port).await?;
+        }
+
+        // A veth that Docker has created is complete, and Docker wouldn't replace it. Keep it, and
+        // let the reconciler bring it up.
+        for port in ports.iter().filter(|port| port.is_unfinished()) {
+            if let Err(error) = pair::finish(&state.nl, port).await {
+                tracing::info!(%error, port = %port.name, "cannot finish moving a port");
+            }
         }
 
         let known = state.select(|_| true);
