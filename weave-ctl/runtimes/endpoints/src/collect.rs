@@ -8,12 +8,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use weave_container_net::{container, namespaces};
+use weave_container_net::{container, docker_veth, namespaces};
 
 use crate::{EndpointSlot, Endpoints, Error, InterfaceRequest, Record, Runtime};
 
 /// Delay before addresses are released, so that a restarted container gets the same ones.
 const GRACE: Duration = Duration::from_secs(30);
+/// Delay before an interface on one of Docker's named networks is restored. To disconnect a
+/// container, Docker deletes the veth first, and only then tells weave to release the address.
+const RELEASE_WAIT: Duration = Duration::from_secs(5);
 /// Interval between checks, which also make up for lost notifications.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Delay between a notification and the check, so that one check covers a burst of deletions.
@@ -39,6 +42,15 @@ impl MissingContainers {
             .unwrap_or_else(Instant::now);
         self.current.insert(name, since);
         since.elapsed() >= limit
+    }
+}
+
+/// Returns how long the port of a running container has to be missing before it is restored.
+fn restore_delay(record: &Record) -> Duration {
+    if docker_veth::is_adopted(&record.port) {
+        RELEASE_WAIT
+    } else {
+        Duration::ZERO
     }
 }
 
@@ -122,16 +134,20 @@ impl Endpoints {
                 continue;
             };
 
+            let run = format!("{} {:?}", slot.key, record.interface.mac);
             if let Some(namespace) = &record.container.namespace
                 && namespace.open().await.is_some()
             {
-                has_repaired = true;
-                tokio::spawn(slot.restore(record));
+                let is_due = missing.has_lasted(run, restore_delay(&record));
+                if is_due {
+                    has_repaired = true;
+                    tokio::spawn(slot.restore(record));
+                }
                 continue;
             }
 
             self.0.remember(&record).await;
-            if missing.has_lasted(format!("{} {:?}", slot.key, record.interface.mac), GRACE) {
+            if missing.has_lasted(run, GRACE) {
                 tokio::spawn(slot.collect(Some(record)));
             }
         }
