@@ -261,16 +261,32 @@ fn follow_logs(project: &str, call: &HostCommand, width: usize) -> Outcome {
 
 fn copy_lines(output: impl Read, prefix: &str) -> io::Result<()> {
     for line in BufReader::new(output).split(b'\n') {
-        try_out(&format!("{prefix}{}\n", String::from_utf8_lossy(&line?)))?;
+        try_out(&log_line(prefix, &line?))?;
     }
 
     Ok(())
+}
+
+/// Returns a line of Compose's log with a prefix, and with its line feed.
+fn log_line(prefix: &str, line: &[u8]) -> String {
+    // Compose 2.26 starts each line with the control sequence that erases a terminal's line, even
+    // in a pipe. Our output would show that as an escape.
+    let line = line.strip_prefix(b"\x1b[2K").unwrap_or(line);
+
+    format!("{prefix}{}\n", String::from_utf8_lossy(line))
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn log_lines_are_the_same_with_each_release_of_compose() {
+        for line in ["db-1  | ready", "\x1b[2Kdb-1  | ready"] {
+            assert_eq!(log_line("h1  ", line.as_bytes()), "h1  db-1  | ready\n");
+        }
+    }
 
     fn routed(line: &str) -> Result<String, Failure> {
         let hosts = HostMap::parse("x-weave: {hosts: {a: [web], b: [db, web]}}")?.unwrap();
