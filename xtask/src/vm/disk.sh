@@ -26,8 +26,9 @@ else
     cat >root/etc/first-boot <<'END'
 printf '[Match]\nName=en*\n[Network]\nAddress=%s\nGateway=%s\nDNS=%s\nIPv6AcceptRA=no\n' $LAB_ADDRESS $LAB_GATEWAY $LAB_DNS >/etc/systemd/network/50-lan.network
 END
-    # This stands for the catch-all of some servers, which must not claim weave's interfaces.
-    printf '[Match]\nName=weave* vethw* vxlan*\n[Link]\nRequiredForOnline=no\n[Network]\nDHCP=yes\n' >root/etc/systemd/network/90-others.network
+    # This stands for the catch-all of some servers, which must not claim weave's interfaces. It leaves out the veths that
+    # weave takes over from Docker (vethwln*): a real catch-all would have claimed those under Docker's name, and broken Docker itself.
+    printf '[Match]\nName=weave* vethw[egh]* vethwl[0-9a-f]* vxlan*\n[Link]\nRequiredForOnline=no\n[Network]\nDHCP=yes\n' >root/etc/systemd/network/90-others.network
     ln -sf /run/systemd/resolve/stub-resolv.conf root/etc/resolv.conf
     chroot root systemctl enable systemd-networkd
 fi
