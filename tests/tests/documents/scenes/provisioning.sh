@@ -1,4 +1,5 @@
-tar -xf /tmp/provisioning.tar -C / --keep-directory-symlink --skip-old-files
+# The archive has newer libraries than the machine if that lacks updates, and its programs need them.
+tar -xf /tmp/provisioning.tar -C / --keep-directory-symlink --keep-newer-files --warning=no-ignore-newer
 
 # The test searches this directory for secrets.
 mkdir /run/seen

@@ -1,4 +1,5 @@
-tar -xf /tmp/servers.tar -C / --keep-directory-symlink --skip-old-files
+# The archive has newer libraries than the machine if that lacks updates, and its programs need them.
+tar -xf /tmp/servers.tar -C / --keep-directory-symlink --keep-newer-files --warning=no-ignore-newer
 rm /tmp/servers.tar
 ln -sf "$(ls /usr/lib/postgresql/*/bin/psql | tail -n 1)" /usr/local/bin/psql
 
