@@ -127,10 +127,13 @@ async fn create_link(nl: &Netlink, bridge: &Link, weave_bridge: &Link) -> Result
     let pair = LinkVeth::new(&name, &other_name).build();
     nl.create_link(&format!("create {name}"), pair).await?;
 
+    // Docker 26 and earlier set no MTU on their bridge, which then takes that of this end, its only
+    // lasting port. With a larger one, the host would send packets that the containers drop.
+    let other_end = nl.link(&other_name).await?;
+    nl.set_mtu(&other_end, weave_bridge.mtu).await?;
+
     // Turn off learning and flooding on this end, so that no frames enter the pair from interfaces
     // that are still on Docker's bridge.
-    let other_end = nl.link(&other_name).await?;
-    bridge::set_max_mtu(nl, &other_end).await?;
     bridge::add_port(nl, &other_end, bridge).await?;
     let closed = LinkBridgePort::new(other_end.index)
         .learning(false)
@@ -155,4 +158,25 @@ async fn create_link(nl: &Netlink, bridge: &Link, weave_bridge: &Link) -> Result
     bridge::bring_up(nl, &other_end).await?;
 
     Ok(link)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use weave_net_testkit::{ip, new_host};
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn a_bridge_without_an_mtu_of_its_own_gets_that_of_the_containers() {
+        let nl = new_host().await;
+        ip(nl.ns(), "link add weave up mtu 1376 type bridge").await;
+        ip(nl.ns(), "link add br-shop up type bridge").await;
+        let weave_bridge = nl.link("weave").await.unwrap();
+        let bridge = nl.link("br-shop").await.unwrap();
+
+        ensure_link(&nl, &bridge, &weave_bridge, &[]).await.unwrap();
+
+        assert_eq!(nl.link("br-shop").await.unwrap().mtu, 1376);
+    }
 }
