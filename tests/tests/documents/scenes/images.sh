@@ -56,7 +56,7 @@ if [ ! -d "$PGDATA" ]; then
 fi
 exec postgres -h '*'
 END
-    tar -c . | docker import --change 'CMD ["sh", "/start"]' --change 'USER postgres' --change 'STOPSIGNAL SIGINT' \
+    tar -c . | docker import --change 'CMD ["sh", "/start"]' --change 'USER postgres' \
         --change "ENV PATH=/bin:$programs PGDATA=/var/lib/postgresql/data" - postgres
     rm -r "$PWD"
 )
