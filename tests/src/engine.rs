@@ -331,6 +331,18 @@ impl<'a> Engine<'a> {
         self.run_with("box", &["--network", network, "--name", name])
     }
 
+    /// Returns the engine's major version, such as 28.
+    ///
+    /// # Errors
+    /// If the engine does not answer.
+    pub fn major_version(&self) -> Result<u32> {
+        let arguments = ["version", "--format", "{{.Server.Version}}"];
+        let version = self.docker(&arguments)?.ok()?;
+
+        let (major, _) = version.split_once('.').context("no version number")?;
+        Ok(major.parse()?)
+    }
+
     /// Runs `docker run --detach OPTIONS… IMAGE`, and returns the container's full ID.
     ///
     /// # Errors

@@ -504,8 +504,15 @@ impl ConfigGenerator {
             AttachMethod::Cni => None,
         };
 
-        // The proxy refuses a sandbox with WEAVE_CIDR on Docker's default bridge.
-        let may_be_sandbox = method != AttachMethod::Proxy || eth0.is_none();
+        let may_be_sandbox = match method {
+            // The proxy refuses a sandbox with WEAVE_CIDR on Docker's default bridge.
+            AttachMethod::Proxy => eth0.is_none(),
+            // Before Docker 28, weave refuses a sandbox on a named network.
+            AttachMethod::Plugin if this.has_engine_before(28) => {
+                !subnets.iter().copied().any(is_named)
+            }
+            _ => true,
+        };
         // A member with a scope mostly runs what it is meant to.
         let has_scope = host == MEMBER && config.scope.is_some();
         let namespace = if has_scope && self.random.chance(40) {

@@ -251,6 +251,8 @@ pub(super) enum Firewall {
 pub(super) struct Host {
     /// Whether dockerd runs. It then owns the firewall, and all containers of the host.
     pub has_engine: bool,
+    /// Major version of dockerd, once it has been started.
+    pub engine_version: Option<u32>,
     pub no_fastdp: bool,
     pub forwards: bool,
     pub firewall: Firewall,
@@ -259,6 +261,11 @@ pub(super) struct Host {
 }
 
 impl Host {
+    /// Returns whether the host runs a release of Docker with a major version below `major`.
+    pub fn has_engine_before(&self, major: u32) -> bool {
+        self.engine_version.is_some_and(|version| version < major)
+    }
+
     pub fn has_weave_services(&self) -> bool {
         self.services
             .iter()

@@ -31,6 +31,10 @@ use crate::{packets, weave_net};
 /// With the smallest MTU, no IPv6 fragment is lost to path MTU discovery, which would look like a
 /// denial.
 const SMALL_MTU: &str = "sysctl -qw net.ipv6.conf.eth0.mtu=1280";
+/// Script that masquerades the IPv6 traffic of named networks. Docker does that for its bridges
+/// only since release 27, and leaves it to the administrator before.
+const MASQUERADE_NAMED_IPV6: &str = "nft 'table ip6 named { chain out { \
+    type nat hook postrouting priority 100; iifname \"br-*\" oifname eth0 masquerade; }; }'";
 
 /// Network interface of a node.
 #[derive(Clone, Debug)]
@@ -82,6 +86,7 @@ impl<'a> Site<'a> {
         };
 
         if let Some(engine) = &site.engine {
+            site.config.hosts[MEMBER].engine_version = Some(engine.major_version()?);
             site.watch.upstream(MEMBER).serve_engine(engine)?;
             site.import_hostile_image()?;
         }
@@ -247,6 +252,10 @@ impl<'a> Site<'a> {
             )?;
         } else {
             Engine::make_bridge(this)?;
+        }
+
+        if self.config.hosts[host].has_engine_before(27) {
+            self.run(Node::Host(host), MASQUERADE_NAMED_IPV6)?;
         }
 
         self.set_up_docker0(host)?;
