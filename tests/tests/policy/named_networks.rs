@@ -17,13 +17,6 @@ use super::outside::{EgressFixture, OTHER, SITE, check_closed, plan, reach};
 const GATEWAY: &str = "172.22.1.1:443";
 const CREATE_SHOP: &str = "weave-ctl network create --subnet=172.22.1.0/24 shop";
 
-fn major_version(site: &EgressFixture<'_>) -> Result<u32> {
-    let printed = site
-        .engine
-        .sh("docker version --format '{{.Server.Version}}' | cut -d. -f1")?;
-    Ok(printed.trim().parse()?)
-}
-
 /// Checks that the first ingress rules close a published port, but not an outbound connection that
 /// only receives.
 fn check_first_rules(
@@ -132,7 +125,7 @@ fn rules_hold_at_the_gateway_of_a_named_network() {
             apply(lab.admin()?, &[network_policy("web", "web", json!({}))]).map(drop)
         })?;
 
-        if major_version(&site)? >= 28 {
+        if site.engine.major_version()? >= 28 {
             check_first_queries(&site)?;
             return check_sandbox(&site);
         }
