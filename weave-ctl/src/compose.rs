@@ -163,6 +163,9 @@ struct ProjectArgs {
     /// File with variables, in place of .env; can be repeated
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
+    /// Also start the services of this profile; can be repeated
+    #[arg(long, value_name = "NAME")]
+    profile: Vec<String>,
 }
 
 impl ProjectArgs {
@@ -172,6 +175,8 @@ impl ProjectArgs {
             name: after.project_name.or(self.project_name),
             directory: after.project_directory.or(self.project_directory),
             env_files: [self.env_file, after.env_file].concat(),
+            profiles: [self.profile, after.profile].concat(),
+            ..ProjectSelection::default()
         }
     }
 }

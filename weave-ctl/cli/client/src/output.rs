@@ -64,6 +64,16 @@ fn escaped(text: &str, colours: &[&str]) -> String {
     safe
 }
 
+/// Returns a line of another program's output without its colours and other control codes.
+#[must_use]
+pub fn plain(line: &[u8]) -> String {
+    let line = String::from_utf8_lossy(line);
+
+    let mut text = anstream::adapter::strip_str(&line).to_string();
+    text.retain(|c| c == '\t' || !is_hidden(c));
+    text
+}
+
 /// Clears the terminal. This takes effect when standard output is next flushed.
 pub fn clear_screen() {
     let _ = io::stdout().write_all(b"\x1b[H\x1b[J");
@@ -101,6 +111,13 @@ pub fn try_out(text: &str) -> io::Result<()> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn control_codes_of_other_programs_leave_no_text() {
+        let line = b"\x1b[2Kdb-1 | \x1b[32mINFO\x1b[0m\tready\x1b]0;title\x07\r";
+
+        assert_eq!(plain(line), "db-1 | INFO\tready");
+    }
 
     #[test]
     fn only_lines_and_our_colours_reach_a_terminal() {

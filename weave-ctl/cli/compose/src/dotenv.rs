@@ -1,4 +1,4 @@
-//! The project's `.env`, and the line in it that makes Compose load weave's file.
+//! The line in the project's `.env` that makes Compose load weave's file.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -19,32 +19,6 @@ pub(crate) fn without_our_line(text: &str) -> String {
     text.split_inclusive('\n')
         .filter(|line| !is_ours(line))
         .collect()
-}
-
-/// Like [`without_our_line`], for any file of a project.
-pub(crate) fn users_part(content: Vec<u8>) -> Vec<u8> {
-    match std::str::from_utf8(&content) {
-        Ok(text) if text.contains(MARKER) => without_our_line(text).into_bytes(),
-        _ => content,
-    }
-}
-
-/// Returns the value of a variable in an env file. The last assignment wins, except that the user's
-/// lines take precedence over weave's line, which is derived from them.
-pub(crate) fn value(text: &str, name: &str) -> Option<String> {
-    let line = text
-        .lines()
-        .filter(|line| is_assignment_to(line, name))
-        .max_by_key(|line| !is_ours(line))?;
-    let (_, value) = line.split_once('=')?;
-    let value = value.split(" #").next()?;
-
-    Some(value.trim().trim_matches(['"', '\'']).to_owned())
-}
-
-fn is_assignment_to(line: &str, name: &str) -> bool {
-    line.split_once('=')
-        .is_some_and(|(key, _)| key.trim().trim_start_matches("export ") == name)
 }
 
 /// Who chose the path of an env file.

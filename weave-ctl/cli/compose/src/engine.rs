@@ -110,7 +110,10 @@ pub(crate) async fn check_is_served() -> Outcome {
     command.args(["info", "--format", "{{.ID}} {{.SecurityOptions}}"]);
 
     // Compose can be installed without the `docker` command, so a failure to run it is ignored.
-    let described = program::output(command).await.unwrap_or_default();
+    let described = program::output(command)
+        .await
+        .map(|output| output.text)
+        .unwrap_or_default();
     let (id, security) = described.split_once(' ').unwrap_or_default();
 
     if security.contains("name=rootless") {

@@ -1,16 +1,15 @@
 //! The key `x-weave.hosts`, which says which services run on each host.
-//!
-//! weave parses the key itself instead of asking Compose, because it may also be in `weave.yaml`,
-//! which Compose does not read.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::Deserialize;
+use serde_json::Value;
 
-use crate::files::is_missing;
-use crate::project::{Services, join, quoted};
-use crate::{Failure, Outcome, read_project_file};
+use crate::files::{ComposeFiles, is_missing};
+use crate::program::draft;
+use crate::project::{Project, Services, join, quoted};
+use crate::{Failure, Outcome};
 
 /// Name of a separate file for `x-weave.hosts`, for users who don't want to edit their Compose
 /// file.
@@ -22,56 +21,52 @@ const KEY: &str = "x-weave";
 pub(crate) struct HostMap(pub BTreeMap<String, Services>);
 
 #[derive(Deserialize)]
-struct HostMapDocument {
-    #[serde(rename = "x-weave")]
-    extension: Option<WeaveExtension>,
-}
-
-#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct WeaveExtension {
     hosts: BTreeMap<String, Option<Services>>,
 }
 
 impl HostMap {
-    /// Reads the key from [`FILE_NAME`] beside the first Compose file, or else from the last
-    /// Compose file that has it.
-    pub fn find(compose_files: &[PathBuf]) -> Result<Option<Self>, Failure> {
-        let own_file = compose_files
-            .first()
-            .map(|main| main.with_file_name(FILE_NAME));
+    /// Reads a project with `read`, together with the key of the last file that has one.
+    /// [`FILE_NAME`] counts as the last file, unless the user has named the others.
+    ///
+    /// Compose would merge the keys of all files, and so add production's hosts to those of staging.
+    /// To prevent that, the key is reset in front of the file that is asked for it.
+    pub async fn read_with(
+        files: &ComposeFiles,
+        read: impl AsyncFn(&[PathBuf]) -> Result<Project, Failure>,
+    ) -> Result<(Project, Option<Self>), Failure> {
+        let mut sources = files.sources.clone();
+        let own_file = sources.first().map(|main| main.with_file_name(FILE_NAME));
+        if let Some(own_file) = own_file.filter(|file| !is_missing(file)) {
+            let position = if files.are_named { 0 } else { sources.len() };
+            sources.insert(position, own_file);
+        }
 
-        for file in own_file.iter().chain(compose_files.iter().rev()) {
-            let text = match read_project_file(file) {
-                Ok(text) => text,
-                // weave's own file is optional, and Compose itself reports a missing Compose file.
-                Err(_) if is_missing(file) => continue,
-                Err(error) => bail!("Cannot read {}: {error}", file.display()),
-            };
+        for position in (1..sources.len()).rev() {
+            let reset = draft(&format!("{KEY}: !reset null\n"))?;
+            let mut list = sources.clone();
+            list.insert(position, reset.path().to_owned());
 
-            let parsed = Self::parse(&text).map_err(|error| {
-                failure!(
-                    "Cannot read {KEY} in {}:\n> {}",
-                    file.display(),
-                    error.text.replace('\n', "\n> ")
-                )
-            })?;
-
-            if parsed.is_some() {
-                return Ok(parsed);
+            let project = read(&list).await?;
+            if let Some(host_map) = Self::of(&project.document)? {
+                return Ok((project, Some(host_map)));
             }
         }
 
-        Ok(None)
+        let project = read(&sources).await?;
+        let host_map = Self::of(&project.document)?;
+        Ok((project, host_map))
     }
 
-    pub fn parse(text: &str) -> Result<Option<Self>, Failure> {
-        if !text.contains(KEY) {
-            return Ok(None);
-        }
-
-        let document: HostMapDocument = serde_saphyr::from_str(text).map_err(Failure::error)?;
-        let Some(extension) = document.extension else {
+    /// Returns the key of a model that Compose has printed.
+    pub fn of(model: &Value) -> Result<Option<Self>, Failure> {
+        let extension = Option::<WeaveExtension>::deserialize(&model[KEY]).map_err(|error| {
+            failure!(
+                "Cannot read {KEY}, which needs the form {{hosts: {{HOST: [SERVICE]}}}}:\n> {error}"
+            )
+        })?;
+        let Some(extension) = extension else {
             return Ok(None);
         };
 
@@ -82,7 +77,7 @@ impl HostMap {
         }
 
         if hosts.is_empty() {
-            bail!("it lists no host");
+            bail!("{KEY}.hosts lists no host.");
         }
 
         Ok(Some(Self(hosts)))
@@ -127,7 +122,7 @@ fn check_destination(host: &str) -> Outcome {
         .all(|c| c.is_ascii_alphanumeric() || "-_.@:/".contains(c));
 
     if !is_plain || !host.starts_with(|c: char| c.is_ascii_alphanumeric()) {
-        bail!("{} is not the name of a host", quoted(host));
+        bail!("{KEY}.hosts: {} is not the name of a host.", quoted(host));
     }
 
     Ok(())
@@ -146,12 +141,16 @@ pub(crate) fn short_name(destination: &str) -> &str {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
     fn a_host_finds_its_line_by_any_of_its_names() {
-        let text = "services: {db: !override {}}\nx-weave: {hosts: {deploy@one.example.com: [db], two: , 10.0.0.3: [web]}}";
-        let map = HostMap::parse(text).unwrap().unwrap();
+        let hosts = json!({"deploy@one.example.com": ["db"], "two": null, "10.0.0.3": ["web"]});
+        let map = HostMap::of(&json!({KEY: {"hosts": hosts}}))
+            .unwrap()
+            .unwrap();
 
         assert_eq!(map.line_of(&["ONE"]).unwrap(), "deploy@one.example.com");
         assert_eq!(map.line_of(&["10.0.0.3", "two"]).unwrap(), "10.0.0.3");
@@ -161,9 +160,9 @@ mod tests {
 
     #[test]
     fn a_host_name_is_one_plain_word() {
-        for host in ["-oProxyCommand=x", "'a`id`'", "a b"] {
+        for host in ["-oProxyCommand=x", "a`id`", "a b"] {
             assert!(
-                HostMap::parse(&format!("x-weave:\n hosts:\n  {host}: []")).is_err(),
+                HostMap::of(&json!({KEY: {"hosts": {host: []}}})).is_err(),
                 "{host}"
             );
         }

@@ -17,6 +17,7 @@ mod dotenv;
 mod engine;
 mod files;
 mod host_map;
+mod host_networks;
 mod networks;
 mod placement;
 mod program;
@@ -32,10 +33,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use weave_client::{Env, Failure, Outcome, shell};
 
+pub use self::files::EnvFileSettings;
 pub use self::placement::ServiceChoice;
 pub use self::project::Services;
 pub use self::setup::{SetupRequest, SetupSummary, setup, undo};
@@ -46,7 +47,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_FILE_SIZE: u64 = 16 << 20;
 
 /// Options of Compose that select a project.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default)]
 pub struct ProjectSelection {
     /// Values of `--file`.
     pub files: Vec<PathBuf>,
@@ -56,6 +57,10 @@ pub struct ProjectSelection {
     pub directory: Option<PathBuf>,
     /// Values of `--env-file`.
     pub env_files: Vec<PathBuf>,
+    /// Values of `--profile`.
+    pub profiles: Vec<String>,
+    /// Empty until Compose has been asked.
+    pub settings: EnvFileSettings,
 }
 
 impl ProjectSelection {
@@ -75,6 +80,10 @@ impl ProjectSelection {
 
         if let Some(name) = &self.name {
             words.extend(["-p".to_owned(), name.clone()]);
+        }
+
+        for profile in &self.profiles {
+            words.extend(["--profile".to_owned(), profile.clone()]);
         }
 
         words

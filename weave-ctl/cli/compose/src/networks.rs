@@ -4,7 +4,7 @@
 //! engine. It lists the networks to create, each a `PlannedNetwork`, the outdated ones to remove,
 //! and the warnings for the user.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use serde_json::{Map, Value, json};
@@ -98,6 +98,10 @@ impl NetworkPlan {
     /// Returns the networks that have a service of this host.
     pub fn used(&self) -> impl Iterator<Item = &PlannedNetwork> {
         self.planned.iter().filter(|network| network.is_used)
+    }
+
+    pub fn used_names(&self) -> BTreeSet<String> {
+        self.used().map(|network| network.name.clone()).collect()
     }
 
     /// Plans all networks of the project. Fails if a network that the services in `here` use cannot

@@ -149,8 +149,8 @@ impl Placement {
         })
     }
 
-    /// Makes the paths in [`Self::volumes`] relative to the project's directory, because a
-    /// deployment first checks the project in a temporary one.
+    /// Makes the paths in [`Self::volumes`] relative to the project's directory, so that they still
+    /// match after that has moved.
     pub fn shorten_paths(&mut self, directory: &Path) {
         let prefix = format!("{}/", directory.display());
 

@@ -1,45 +1,77 @@
-//! Runs Compose.
+//! Runs Compose, which alone reads a project's files and variables.
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
+use serde_json::{Map, Value, json};
+use tempfile::NamedTempFile;
 use tokio::process::Command;
 
 use crate::files::LIST;
-use crate::project::Project;
-use crate::setup::draft;
+use crate::project::{Project, unescape};
 use crate::{Failure, ProjectSelection, TIMEOUT, render};
 
 /// Options of `config` that select the services of all profiles.
 pub(crate) const ALL_PROFILES: [&str; 2] = ["--profile", "*"];
+/// Options of `config` for a model that can be parsed.
+pub(crate) const AS_JSON: [&str; 2] = ["--format", "json"];
 
 /// Ways to invoke Compose, in order of preference: the program and its subcommand, if any.
 const PROGRAMS: [(&str, Option<&str>); 2] = [("docker", Some("compose")), ("docker-compose", None)];
 
 /// Installed Compose, for one project.
+#[derive(Clone)]
 pub(crate) struct Compose {
     program: &'static str,
     subcommand: Option<&'static str>,
     pub selection: ProjectSelection,
+    /// Variables that replace those of this process.
+    pub environment: Vec<(&'static str, OsString)>,
+}
+
+/// What a successful command has printed.
+pub(crate) struct CommandOutput {
+    pub text: String,
+    pub warnings: String,
 }
 
 impl Compose {
+    /// Returns Docker's plugin, without the time that it takes to check for it.
+    pub fn plugin(selection: &ProjectSelection) -> Self {
+        let (program, subcommand) = PROGRAMS[0];
+
+        Self {
+            program,
+            subcommand,
+            selection: selection.clone(),
+            environment: Vec::new(),
+        }
+    }
+
+    pub fn is_plugin(&self) -> bool {
+        self.subcommand.is_some()
+    }
+
     pub async fn find(selection: &ProjectSelection) -> Result<Self, Failure> {
         for (program, subcommand) in PROGRAMS {
             let mut command = Command::new(program);
             command.args(subcommand).args(["version", "--short"]);
 
             match output(command).await {
-                Ok(version) if version.starts_with("1.") => {
+                Ok(version) if version.text.starts_with("1.") => {
                     bail!(
                         "weave doesn't support Compose {}. Install Compose 2.24.4 or later.",
-                        version.trim()
+                        version.text.trim()
                     );
                 }
                 Ok(_) => {
                     return Ok(Self {
                         program,
                         subcommand,
-                        selection: selection.clone(),
+                        ..Self::plugin(selection)
                     });
                 }
                 Err(_) => {}
@@ -47,7 +79,7 @@ impl Compose {
         }
 
         Err(failure!(
-            "Neither 'docker compose' nor 'docker-compose' works. Install Docker Compose."
+            "Neither 'docker compose' nor 'docker-compose' works on this machine. Install Docker Compose."
         ))
     }
 
@@ -59,10 +91,17 @@ impl Compose {
         words
     }
 
+    /// Returns a command that runs Compose without any option.
+    pub fn bare_command(&self) -> Command {
+        let mut command = Command::new(self.program);
+        command.args(self.subcommand).envs(self.environment.clone());
+        command
+    }
+
     /// Returns a command that runs Compose on `files`. If the list is empty, Compose searches for
     /// the files itself.
     pub fn command(&self, files: &[PathBuf]) -> Command {
-        let mut command = Command::new(self.program);
+        let mut command = self.bare_command();
 
         // `-f` changes where Compose looks for `.env`, so it is used only if the user does.
         let named = if self.selection.files.is_empty() {
@@ -70,20 +109,9 @@ impl Compose {
         } else {
             files
         };
-        command.args(self.words(named).iter().skip(1));
+        command.args(self.selection.options(named));
         if named.is_empty() && !files.is_empty() {
             command.env(LIST, self.selection.join(files));
-        }
-
-        // Projects use ${PWD} to refer to their directory. The deployment agent changes directory
-        // without a shell, which leaves the inherited value stale, so correct it.
-        if let Ok(current) = std::env::current_dir() {
-            let inherited =
-                std::env::var_os("PWD").and_then(|path| Path::new(&path).canonicalize().ok());
-
-            if inherited.as_ref() != Some(&current) {
-                command.env("PWD", current);
-            }
         }
 
         command
@@ -91,73 +119,129 @@ impl Compose {
 
     /// Reads the project that consists of these files, with the services of all profiles.
     pub async fn read(&self, files: &[PathBuf]) -> Result<Project, Failure> {
-        let text = match self.config(files, &ALL_PROFILES, &[]).await {
+        let model = match self.config(files, &ALL_PROFILES, &AS_JSON).await {
             Err(error) => self.config_of_unused(files).await.map_err(|_| error)?,
-            Ok(text) => text,
+            Ok(model) => model,
         };
 
-        Project::parse(&text)
+        Project::parse(&model.text)
     }
 
-    /// Reads the services that `up` would start with these profiles.
-    pub async fn read_active(
-        &self,
-        files: &[PathBuf],
-        profiles: impl IntoIterator<Item = &String>,
-    ) -> Result<Project, Failure> {
-        let options: Vec<&str> = profiles
-            .into_iter()
-            .flat_map(|profile| ["--profile", profile])
-            .collect();
-
-        Project::parse(&self.config(files, &options, &[]).await?)
+    /// Reads the services that `up` would start.
+    pub async fn read_active(&self, files: &[PathBuf]) -> Result<Project, Failure> {
+        Project::parse(&self.config(files, &[], &AS_JSON).await?.text)
     }
 
     /// Reads a project without Compose's consistency checks. This is needed if its services cannot
     /// all run at once, because an `env_file` is missing or a `container_name` is used twice.
-    async fn config_of_unused(&self, files: &[PathBuf]) -> Result<String, Failure> {
+    async fn config_of_unused(&self, files: &[PathBuf]) -> Result<CommandOutput, Failure> {
         let names = self
             .config(files, &ALL_PROFILES, &["--no-consistency", "--services"])
             .await?;
-        let extra = draft(&render::without_env_files(names.lines()))?;
+        let extra = draft(&render::without_env_files(names.text.lines()))?;
         let all = [files, &[extra.path().to_owned()]].concat();
 
-        self.config(&all, &ALL_PROFILES, &["--no-consistency"])
-            .await
+        let options = [&AS_JSON[..], &["--no-consistency"]].concat();
+        self.config(&all, &ALL_PROFILES, &options).await
     }
 
-    async fn config(
+    pub async fn config(
         &self,
         files: &[PathBuf],
         profiles: &[&str],
         options: &[&str],
-    ) -> Result<String, Failure> {
+    ) -> Result<CommandOutput, Failure> {
         let mut command = self.command(files);
         command.args(profiles).arg("config").args(options);
 
         output(command).await
     }
+
+    /// Returns those of the variables `names` that are set for the project in `files`.
+    pub async fn variables<'a>(
+        &self,
+        files: &[PathBuf],
+        names: impl IntoIterator<Item = &'a str>,
+    ) -> Result<BTreeMap<String, String>, Failure> {
+        let probe = variable_probe(names)?;
+        let all = [files, &[probe.path().to_owned()]].concat();
+
+        probed_variables(self.command(&all)).await
+    }
+
+    /// Like [`Self::variables`], for when the project's files aren't known yet.
+    pub async fn variables_in(
+        &self,
+        env_files: &[&Path],
+        names: &[&str],
+    ) -> Result<BTreeMap<String, String>, Failure> {
+        let probe = variable_probe(names.iter().copied())?;
+
+        let mut command = self.bare_command();
+        command.args(["-p", "probe", "-f"]).arg(probe.path());
+        for file in env_files {
+            command.arg("--env-file").arg(file);
+        }
+
+        probed_variables(command).await
+    }
 }
 
-pub(crate) async fn output(mut command: Command) -> Result<String, Failure> {
-    command
-        .stdin(std::process::Stdio::null())
-        .kill_on_drop(true);
+/// Key under which Compose reports the values of variables.
+const PROBE_KEY: &str = "x-weave-variables";
+
+/// Writes a Compose file that has `=VALUE` for each variable that is set, and an empty text for the
+/// others. Unlike `config --environment`, that works with every version, and with any value.
+fn variable_probe<'a>(names: impl IntoIterator<Item = &'a str>) -> Result<NamedTempFile, Failure> {
+    let references: Map<String, Value> = names
+        .into_iter()
+        .map(|name| (name.to_owned(), json!(format!("${{{name}+=}}${{{name}-}}"))))
+        .collect();
+
+    draft(&json!({PROBE_KEY: references}).to_string())
+}
+
+async fn probed_variables(mut command: Command) -> Result<BTreeMap<String, String>, Failure> {
+    command.args(["config", "--no-consistency"]).args(AS_JSON);
+    let model: Value =
+        serde_json::from_str(&output(command).await?.text).map_err(Failure::error)?;
+
+    let probed = model[PROBE_KEY].as_object().into_iter().flatten();
+    Ok(probed
+        .filter_map(|(name, value)| {
+            Some((name.clone(), unescape(value.as_str()?.strip_prefix('=')?)))
+        })
+        .collect())
+}
+
+/// Writes a temporary Compose file.
+pub(crate) fn draft(text: &str) -> Result<NamedTempFile, Failure> {
+    let written = NamedTempFile::with_suffix(".yaml")
+        .and_then(|mut file| file.write_all(text.as_bytes()).map(|()| file));
+
+    written.map_err(|error| failure!("Cannot write a temporary file: {error}"))
+}
+
+pub(crate) async fn output(mut command: Command) -> Result<CommandOutput, Failure> {
+    command.stdin(Stdio::null()).kill_on_drop(true);
 
     let Ok(output) = tokio::time::timeout(TIMEOUT, command.output()).await else {
         bail!("Compose did not answer within {} s.", TIMEOUT.as_secs());
     };
     let output = output.map_err(|error| failure!("Cannot run Compose: {error}"))?;
 
+    // The project can inject text into Compose's message with `${NAME:?TEXT}`. Mark each line as a
+    // quotation, so that it cannot be mistaken for weave's own advice.
+    let warnings: String = String::from_utf8_lossy(&output.stderr)
+        .lines()
+        .map(|line| format!("\n> {line}"))
+        .collect();
     if !output.status.success() {
-        // The project can inject text into Compose's message with `${NAME:?TEXT}`. Mark each line
-        // as a quotation, so that it cannot be mistaken for weave's own advice.
-        let message = String::from_utf8_lossy(&output.stderr);
-        bail!(
-            "Compose cannot read the project:\n> {}",
-            message.trim_end().replace('\n', "\n> ")
-        );
+        bail!("Compose cannot read the project:{warnings}");
     }
 
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(CommandOutput {
+        text: String::from_utf8_lossy(&output.stdout).into_owned(),
+        warnings,
+    })
 }

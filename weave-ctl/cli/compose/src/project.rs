@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weave_docker::container::is_part_of_host;
@@ -209,17 +208,18 @@ pub(crate) struct Ipam {
     pub config: Vec<Value>,
 }
 
-/// Parses a document of YAML.
-pub(crate) fn from_yaml<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
-    serde_saphyr::from_str(text)
-        .map_err(|error| failure!("Cannot read the Compose project: {error}"))
+/// Returns the text that a string of a model stands for. Compose doubles each `$`, so that it can
+/// read its own output.
+pub(crate) fn unescape(text: &str) -> String {
+    text.replace("$$", "$")
 }
 
 impl Project {
     /// Parses the output of `config`, and adds what Compose leaves implicit.
     pub fn parse(text: &str) -> Result<Self, Failure> {
-        let mut project = from_yaml::<Self>(text)?;
-        project.document = from_yaml(text)?;
+        let unreadable = |error| failure!("Cannot read Compose's model of the project: {error}");
+        let mut project: Self = serde_json::from_str(&unescape(text)).map_err(unreadable)?;
+        project.document = serde_json::from_str(text).map_err(unreadable)?;
 
         // Service names appear in commands that weave suggests, so they must not look like options.
         if let Some(name) = project.services.keys().find(|name| name.starts_with('-')) {

@@ -24,7 +24,7 @@ pub(crate) const HOST_FILE: &str = "written-by-weave-compose-setup.yaml";
 /// without a setup, this is the first file that Compose reports as missing.
 pub(crate) const EMPTY_FILE: &str = "written-by-weave-compose-setup.empty.yaml";
 /// Members of Docker's group may manage all projects, as they may with Compose alone.
-const GROUP: &str = "docker";
+pub(crate) const GROUP: &str = "docker";
 const DIRECTORY_MODE: u32 = 0o2775;
 const FILE_MODE: u32 = 0o664;
 const PRIVATE_FILE_MODE: u32 = 0o660;
@@ -84,17 +84,41 @@ impl SavedProject {
     /// Saves the project together with the text of its [`HOST_FILE`].
     pub fn write(&self, project: &str, host_file: &str) -> Outcome {
         let directory = create_directory(project)?;
-        let record = serde_json::to_string(self).map_err(Failure::error)?;
 
         write_file(&directory.join(EMPTY_FILE), "services: {}\n")?;
-        write_file(&directory.join(placement::FILE_NAME), &record)?;
+        self.write_record(project)?;
         write_file(&directory.join(HOST_FILE), host_file)
     }
 
+    /// Removes the files of `setup`, but no directory, in which a deployment may keep data.
     pub fn remove(project: &str) -> Outcome {
         let directory = directory_of(project)?;
 
-        fs::remove_dir_all(&directory).map_err(cannot_change(&directory))
+        let removed = fs::read_dir(&directory).and_then(|entries| {
+            for entry in entries {
+                let entry = entry?;
+                if !entry.file_type()?.is_dir() {
+                    fs::remove_file(entry.path())?;
+                }
+            }
+
+            fs::remove_dir(&directory)
+        });
+
+        match removed {
+            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(()),
+            removed => removed.map_err(cannot_change(&directory)),
+        }
+    }
+
+    /// Saves only the record, for a project that is deployed and so needs no [`HOST_FILE`].
+    pub fn write_record(&self, project: &str) -> Outcome {
+        let record = serde_json::to_string(self).map_err(Failure::error)?;
+
+        write_file(
+            &create_directory(project)?.join(placement::FILE_NAME),
+            &record,
+        )
     }
 }
 

@@ -1,34 +1,28 @@
 //! `weave compose setup` and `undo`.
 //!
 //! A [`ProjectInspection`] reads the project and the state of the host, and decides which services
-//! run here and which networks are needed. Nothing is changed until `remove_old_networks` and
-//! `apply` are called, so a deployment can use an inspection as a dry run.
+//! run here and which networks are needed. Nothing is changed until `apply` is called.
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::geteuid;
-use tempfile::NamedTempFile;
 use weave_api_types::Report;
-use weave_api_types::network::NetworkState;
-use weave_api_types::v1::networks::ReleaseNetwork;
 use weave_docker::placement::SavedPlacement;
 use weave_types::hostname::strip_domain;
-use weave_types::network;
 
 use crate::files::{self, ComposeFiles, PlacementLoading};
 use crate::host_map::HostMap;
-use crate::networks::{HostNetworking, NetworkPlan, PlannedNetwork};
+use crate::host_networks::{self, release_network};
+use crate::networks::{HostNetworking, NetworkPlan};
 use crate::placement::{Placement, PlacementHistory, RunningServices, ServiceChoice};
 use crate::program::Compose;
 use crate::project::{Project, Services, join, quoted};
 use crate::saved::{self, HOST_FILE, SavedProject};
-use crate::{
-    Env, Failure, Outcome, ProjectSelection, TIMEOUT, cannot_change, dotenv, engine, render,
-};
+use crate::{Env, Failure, Outcome, ProjectSelection, cannot_change, dotenv, engine, render};
 
 /// What the user asks of [`setup`].
 #[derive(Clone, Debug, Default)]
@@ -81,17 +75,16 @@ pub async fn setup(
 ) -> Result<SetupSummary, Failure> {
     let inspection = ProjectInspection::new(selection, request, env).await?;
 
-    inspection.remove_old_networks(env).await?;
     inspection.apply(env).await
 }
 
 /// Project, with the decisions for this host.
-pub(crate) struct ProjectInspection {
+struct ProjectInspection {
     compose: Compose,
     files: ComposeFiles,
-    pub project: Project,
-    pub placement: Placement,
-    pub networks: NetworkPlan,
+    project: Project,
+    placement: Placement,
+    networks: NetworkPlan,
     /// Record that replaces the host's earlier one.
     record: SavedProject,
     /// Services that have running containers on this host.
@@ -102,23 +95,24 @@ pub(crate) struct ProjectInspection {
 }
 
 impl ProjectInspection {
-    pub async fn new(
+    async fn new(
         selection: &ProjectSelection,
         request: SetupRequest,
         env: &Env,
     ) -> Result<Self, Failure> {
-        let compose = Compose::find(selection).await?;
+        let mut compose = Compose::find(selection).await?;
+        compose.load_settings().await?;
+        let selection = &compose.selection.clone();
         let files = ComposeFiles::find(selection)?;
         engine::check_is_served().await?;
 
-        let project = compose.read(&files.sources).await?;
+        let (project, host_map) =
+            HostMap::read_with(&files, async |list| compose.read(list).await).await?;
 
-        let described = tokio::time::timeout(TIMEOUT, describe_host(env)).await;
-        let (report, host) = described
-            .map_err(|_| failure!("weave or Docker does not answer. Run 'weave doctor'."))??;
+        let report = host_networks::report(env).await?;
+        let host = host_networks::describe_host(&report).await?;
 
         let previous = SavedProject::read(&project.name)?;
-        let host_map = HostMap::find(&files.sources)?;
         let HostChoice { line, choice } = choose(
             &request,
             host_map.as_ref(),
@@ -164,10 +158,7 @@ impl ProjectInspection {
             elsewhere: &history.elsewhere() - &placement.here,
             services: project.service_names(),
             volumes: placement.local_volumes(),
-            networks: networks
-                .used()
-                .map(|network| network.name.clone())
-                .collect(),
+            networks: networks.used_names(),
         };
 
         Ok(Self {
@@ -193,7 +184,7 @@ impl ProjectInspection {
     }
 
     /// Returns warnings about behaviour that will differ from running the project on a single host.
-    pub fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<String> {
         [self.networks.warnings.as_slice(), &self.placement.warnings].concat()
     }
 
@@ -217,38 +208,7 @@ impl ProjectInspection {
         warnings
     }
 
-    /// Reads the project with this host's placement applied. Unlike the initial read, this fails if
-    /// the `env_file` of a local service is missing.
-    pub async fn read_placed(&self) -> Result<Project, Failure> {
-        let draft = draft(&self.host_file())?;
-        let profiles = self
-            .placement
-            .here
-            .iter()
-            .filter_map(|name| self.project.services.get(name))
-            .flat_map(|service| &service.profiles);
-
-        self.compose
-            .read_active(&self.files.followed_by(draft.path()), profiles)
-            .await
-    }
-
-    /// Removes the networks that the project no longer uses on this host, or whose settings have
-    /// changed. The plan has already checked that they have no containers.
-    pub async fn remove_old_networks(&self, env: &Env) -> Outcome {
-        for name in &self.networks.outdated {
-            engine::remove_network(name).await?;
-        }
-
-        let unused = self.previous_networks.difference(&self.record.networks);
-        for name in unused.chain(&self.networks.outdated) {
-            release_network(name, env).await?;
-        }
-
-        Ok(())
-    }
-
-    /// Creates the networks, and writes the files. [`Self::remove_old_networks`] must have run.
+    /// Replaces the networks, and writes the files.
     async fn apply(self, env: &Env) -> Result<SetupSummary, Failure> {
         let name = &self.project.name;
         let host_file = saved::create_directory(name)?.join(HOST_FILE);
@@ -267,8 +227,15 @@ impl ProjectInspection {
             ));
         }
 
+        self.networks
+            .remove_outdated(&self.previous_networks, env)
+            .await?;
         for network in self.networks.used() {
-            warnings.extend(self.create_network(network, env).await?);
+            warnings.extend(
+                self.networks
+                    .create(network, &self.project, &self.host, env)
+                    .await?,
+            );
         }
 
         self.record.write(name, &self.host_file())?;
@@ -309,48 +276,10 @@ impl ProjectInspection {
         })
     }
 
-    /// Finds or creates a network in the cluster, and then in Docker. Returns a warning if the
-    /// project asks for IPv6 and the network has none.
-    async fn create_network(
-        &self,
-        planned: &PlannedNetwork,
-        env: &Env,
-    ) -> Result<Option<String>, Failure> {
-        let name = &planned.name;
-
-        let created = env.client().send(&planned.request).await?;
-        let existing = self
-            .host
-            .docker_networks
-            .get(name)
-            .filter(|_| !self.networks.outdated.contains(name));
-
-        let result = match (&created.network, existing) {
-            (network, _) if network.state != NetworkState::Active => Err(failure!(
-                "This host's network {name} is {}. 'weave doctor' says what to do.",
-                network.state
-            )),
-            (network, _) if network.gateway.is_none() => Err(failure!(
-                "The network {name} is in the style of Weave Net. Take the project down on all hosts, and repeat this command."
-            )),
-            (network, Some(existing)) if existing.subnet != network.subnet => Err(failure!(
-                "Docker's network {name} has another subnet than the cluster's. Run 'docker compose down' and \
-                 'docker network rm {name}', and repeat this command."
-            )),
-            (_, Some(_)) => Ok(()),
-            (_, None) => {
-                engine::create_network(&planned.docker_request(&self.project, &created, &self.host))
-                    .await
-            }
-        };
-
-        result.map(|()| planned.warning_about(&created))
-    }
-
     /// Checks that Compose really applies the placement when it reads `files`, because versions of
     /// Compose merge files differently.
     async fn verify(&self, files: &[PathBuf]) -> Outcome {
-        let merged = self.compose.read_active(files, []).await?;
+        let merged = self.compose.read_active(files).await?;
 
         let mut excluded = self
             .placement
@@ -375,14 +304,6 @@ impl ProjectInspection {
     }
 }
 
-/// Gives up this host's use of a cluster network, which is deleted once nothing else uses it.
-async fn release_network(name: &str, env: &Env) -> Outcome {
-    let name = name.parse().map_err(Failure::error)?;
-    env.client().send(&ReleaseNetwork { name }).await?;
-
-    Ok(())
-}
-
 /// Divides the project's services into this host's and the others, and finds those with local data.
 async fn place_services(
     project: &Project,
@@ -390,7 +311,11 @@ async fn place_services(
     selection: &ProjectSelection,
     files: &ComposeFiles,
 ) -> Result<Placement, Failure> {
-    let profiles = selection.variable("COMPOSE_PROFILES").unwrap_or_default();
+    let profiles = if selection.profiles.is_empty() {
+        selection.variable("COMPOSE_PROFILES").unwrap_or_default()
+    } else {
+        selection.profiles.join(",")
+    };
     let mut placement = Placement::new(project, choice, &profiles, |path| files.is_copied(path))?;
 
     placement
@@ -611,71 +536,20 @@ fn running(report: &Report, project: &Project) -> RunningServices {
     running
 }
 
-async fn describe_host(env: &Env) -> Result<(Report, HostNetworking), Failure> {
-    let report = env.client().report().await?;
-
-    let Some(plugin) = report
-        .plugin
-        .as_ref()
-        .filter(|plugin| !plugin.driver_name.is_empty())
-    else {
-        bail!(
-            "weave's Docker plugin does not run on this host. Check 'weave options' and 'weave doctor'."
-        );
-    };
-    let Some(ipam) = &report.ipam else {
-        bail!(
-            "Named networks need address allocation. Set the option ipalloc-range on every host."
-        );
-    };
-    let Some((pool, _)) = report.network_pool() else {
-        bail!(
-            "This cluster needs host keys for named networks. docs/reference/hosts.md describes the switch."
-        );
-    };
-
-    let mut space = network::Networks::new(Some(pool), None, Vec::new());
-    if report
-        .cluster
-        .as_ref()
-        .is_some_and(|cluster| cluster.locked)
-    {
-        space = space.with_external(ipam.range.parse().map_err(Failure::error)?);
-    }
-
-    let default_subnet = ipam.default_subnet.parse().map_err(Failure::error)?;
-    let mut subnets = vec![(network::DEFAULT.to_owned(), default_subnet)];
-    subnets.extend(
-        report
-            .networks
-            .iter()
-            .map(|network| (network.name.clone(), network.subnet)),
-    );
-
-    let host = HostNetworking {
-        driver: plugin.driver_name.clone(),
-        subnets,
-        space,
-        docker_networks: engine::networks(&[&plugin.driver_name, &plugin.mesh_driver_name]).await?,
-    };
-
-    Ok((report, host))
-}
-
-/// Writes a temporary Compose file.
-pub(crate) fn draft(text: &str) -> Result<NamedTempFile, Failure> {
-    let written = NamedTempFile::with_suffix(".yaml")
-        .and_then(|mut file| file.write_all(text.as_bytes()).map(|()| file));
-
-    written.map_err(|error| failure!("Cannot write a temporary file: {error}"))
-}
-
 /// Removes what [`setup`] has made for the project in a directory, and returns a description of
 /// each part. Networks with containers stay, for `docker compose down` to remove.
 ///
 /// # Errors
 /// If the project is not found, the user has edited weave's file, or a file cannot be changed.
 pub async fn undo(selection: &ProjectSelection, env: &Env) -> Result<Vec<String>, Failure> {
+    // `undo` must also work if Compose is uninstalled. Its settings then no longer matter.
+    let mut selection = selection.clone();
+    if let Ok(mut compose) = Compose::find(&selection).await {
+        compose.load_settings().await?;
+        selection = compose.selection;
+    }
+
+    let selection = &selection;
     let files = ComposeFiles::find(selection)?;
     let mut removed = Vec::new();
 

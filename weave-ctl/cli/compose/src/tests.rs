@@ -52,7 +52,9 @@ fn host() -> HostNetworking {
 
 /// Parses the project `shop`.
 fn parse(text: &str) -> Project {
-    Project::parse(&format!("name: shop\n{text}")).unwrap()
+    let model: Value = serde_saphyr::from_str(&format!("name: shop\n{text}")).unwrap();
+
+    Project::parse(&model.to_string()).unwrap()
 }
 
 /// Returns the request to Docker for the network `back`, once the cluster has created what the plan
@@ -429,7 +431,6 @@ fn the_line_in_a_linked_env_file_leaves_no_trace() {
 
     let read = || fs::read_to_string(directory.path().join("settings")).unwrap();
     assert!(read().starts_with(&format!("{own}COMPOSE_FILE=\"a:b\" #")));
-    assert_eq!(dotenv::value(&read(), "COMPOSE_FILE").unwrap(), "a");
 
     dotenv::set_files(&link, EnvFileOrigin::Project, None).unwrap();
     assert_eq!(read(), own);
@@ -504,13 +505,10 @@ fn the_users_override_file_stays_in_front_of_the_placement() {
 
 #[test]
 fn the_projects_env_file_cannot_choose_where_weave_writes() {
-    let (directory, selection) = empty_project();
+    let (directory, mut selection) = empty_project();
     let env_file = directory.path().join(".env");
-    fs::write(
-        &env_file,
-        "COMPOSE_FILE=../compose.yaml:../compose.override.yaml\n",
-    )
-    .unwrap();
+    let list = "../compose.yaml:../compose.override.yaml".to_owned();
+    selection.settings.values = [(files::LIST.to_owned(), list)].into();
 
     let written = ComposeFiles::find(&selection)
         .unwrap()

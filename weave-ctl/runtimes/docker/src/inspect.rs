@@ -42,7 +42,7 @@ pub struct DockerContainer {
     pub(crate) image: Option<ImageConfig>,
     /// True while the main process runs.
     pub running: bool,
-    /// True if the container is paused, or has a health check that it has not passed.
+    /// True if the container is paused or unlisted, or has a health check that it has not passed.
     pub(crate) is_unready: bool,
     /// Number of the signal that `docker stop` sends first.
     pub(crate) stop_signal: i32,
@@ -442,6 +442,7 @@ impl From<InspectResponse> for DockerContainer {
             .any(|mac| mac.as_ref().is_some_and(|mac| !mac.is_empty()));
 
         let health = wire.state.health.unwrap_or_default().status;
+        let is_unlisted = wire.name.ends_with(crate::placement::UNLISTED_SUFFIX);
         let stop_signal = wire.config.stop_signal.as_ref().and_then(signal_number);
 
         Self {
@@ -453,7 +454,9 @@ impl From<InspectResponse> for DockerContainer {
             netns_path: wire.network_settings.sandbox_key,
             image: None,
             running: wire.state.running && !wire.state.restarting,
-            is_unready: wire.state.paused || matches!(health.as_str(), "starting" | "unhealthy"),
+            is_unready: is_unlisted
+                || wire.state.paused
+                || matches!(health.as_str(), "starting" | "unhealthy"),
             stop_signal: stop_signal.unwrap_or(libc::SIGTERM),
             // A negative timeout means no limit.
             stop_timeout: u64::try_from(wire.config.stop_timeout.unwrap_or(0)).unwrap_or(u64::MAX),

@@ -18,6 +18,10 @@ pub const SERVICE_LABEL: &str = "com.docker.compose.service";
 /// it.
 pub const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 
+/// End of the name of a container that runs, but that WeaveDNS leaves out of its service's replicas.
+/// A deployment renames containers to shift traffic between releases, as labels cannot be changed.
+pub const UNLISTED_SUFFIX: &str = "_weave-unlisted";
+
 /// The path that `root` returns, as an expression that Compose expands in its own files.
 pub const ROOT_EXPRESSION: &str = "${WEAVE_DATA_DIR-/var/lib/weave}-compose";
 /// Name of the file with a [`SavedPlacement`], in its project's directory.
