@@ -15,10 +15,10 @@ jobs:
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
-    container: rust:1.95.0-bookworm
+    container: rust:1.100.1-bookworm
     steps:
-      - uses: actions/checkout@v4
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/checkout@v7
+      - uses: mamba-org/setup-micromamba@v3
       - run: git config --global --add safe.directory "$PWD"
       - name: Check that the tag names this version, and that the changelog has its date
         run: |
@@ -27,7 +27,7 @@ jobs:
       - name: Save the public key, which install.sh will require
         run: echo "${PUBLIC_KEY:?the variable RELEASE_PUBLIC_KEY is missing, see RELEASING.md}" > "$RUNNER_TEMP/key.pub"
       - run: cargo xtask dist --place "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" --public-key "$RUNNER_TEMP/key.pub"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: release
           path: target/dist
@@ -40,7 +40,7 @@ jobs:
     environment: release
     permissions: {}
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: release
       - name: Sign the checksums
@@ -56,7 +56,7 @@ jobs:
         run: |
           echo "weave $PUBLIC_KEY" > "$RUNNER_TEMP/signers"
           ssh-keygen -Y verify -f "$RUNNER_TEMP/signers" -I weave -n weave-release -s "$RUNNER_TEMP/SHA256SUMS.sig" < SHA256SUMS
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: signature
           path: ${{ runner.temp }}/SHA256SUMS.sig
@@ -73,7 +73,7 @@ jobs:
       GH_TOKEN: ${{ github.token }}
       GH_REPO: ${{ github.repository }}
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           merge-multiple: true
       - name: Push the image that the chart and the manifest name

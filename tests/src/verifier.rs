@@ -8,9 +8,10 @@ use std::ffi::CStr;
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, FromRawFd as _, OwnedFd};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use aya::VerifierLogLevel;
 use aya::maps::MapData;
+use aya::sys::{is_btf_feature_supported, is_btf_supported};
 use aya_obj::generated::{bpf_attr, bpf_cmd, bpf_map_type, bpf_prog_type};
 use aya_obj::{Object, Program, ProgramSection};
 use weave_embedded::BPF_OBJECT;
@@ -47,10 +48,9 @@ fn raise_memlock() {
 
 /// Loads the object's types, from which the verifier learns which functions are global.
 fn load_btf(object: &mut Object) -> Result<OwnedFd> {
-    let features = aya::features()
-        .btf()
-        .context("the kernel does not support BTF")?;
-    let btf = object.fixup_and_sanitize_btf(features)?;
+    ensure!(is_btf_supported()?, "the kernel does not support BTF");
+    let is_supported = |feature| is_btf_feature_supported(feature).unwrap_or(false);
+    let btf = object.fixup_and_sanitize_btf(|| Some(is_supported))?;
     let bytes = btf.context("the object has no BTF")?.to_bytes();
 
     // SAFETY: the union consists of integers, and its one address points to `bytes`.

@@ -9,7 +9,8 @@ use bytemuck::{Pod, Zeroable};
 use crate::Ipv6;
 
 /// Version of the maps of network policy. It is separate from [`crate::MAP_VERSION`], so that the
-/// policy stays in force while the fast path is replaced.
+/// policy stays in force while the fast path is replaced. Increment it also when the capacity or the
+/// flags of one of these maps change, because aya refuses a pinned map that differs in them.
 pub const MAP_VERSION: u32 = 2;
 
 /// Maximum number of addresses and address blocks in one bank.

@@ -4,7 +4,7 @@
 //! # Toolchain
 //!
 //! No prebuilt `core` library exists for the target, so compiler and library source must have the
-//! same version. A release uses rustc 1.95.0 (`PINNED_RUSTC` in `xtask/src/toolchain.rs`), because
+//! same version. A release uses rustc 1.100.1 (`PINNED_RUSTC` in `xtask/src/toolchain.rs`), because
 //! verifiers judge the generated code. Other builds use `$EBPF_RUSTC`, else that version, else any
 //! compiler that has the library source (`rustup component add rust-src`, or Debian's `rustc-web`
 //! with `rust-web-src`). bpf-linker must use the compiler's LLVM version: it is built into

@@ -14,7 +14,7 @@ use crate::shell::{find, output_of, remove_cargo_env, target};
 
 /// Version of the compiler that builds the BPF programs of a release. Verifiers judge the generated
 /// code, so the table in docs/development.md holds for this version only.
-pub const PINNED_RUSTC: &str = "1.95.0";
+pub const PINNED_RUSTC: &str = "1.100.1";
 /// Version of bpf-linker that `setup` installs.
 pub const BPF_LINKER_VERSION: &str = "0.13.0";
 

@@ -26,7 +26,7 @@ enum Layer {
 }
 
 /// Libraries that would let a state machine do I/O.
-const IO_LIBRARIES: [&str; 5] = ["tokio", "nix", "aya", "redb", "rtnetlink"];
+const IO_LIBRARIES: [&str; 6] = ["tokio", "nix", "aya", "redb", "rtnetlink", "netlink-proto"];
 
 #[derive(Deserialize)]
 struct Metadata {

@@ -79,8 +79,8 @@ impl AggregateMaps {
     /// If one of the BPF maps involved cannot be read or updated.
     pub fn read(&mut self, is_watched: bool) -> anyhow::Result<AggregateReading> {
         while self.events.next().is_some() {}
-        self.flags.set(WATCHED, u32::from(is_watched), 0)?;
-        self.flags.set(ARMED, 1, 0)?;
+        self.flags.set(WATCHED, &u32::from(is_watched), 0)?;
+        self.flags.set(ARMED, &1, 0)?;
 
         let now = Instant::now();
         let mut reading = AggregateReading::default();
@@ -129,7 +129,7 @@ impl AggregateMaps {
             if (earlier.used, earlier.lost) != (used, 0) {
                 let lost = self.quotas.get(&index, 0)?.lost;
                 self.quotas
-                    .insert(index, AggregateQuota { used, lost: 0 }, 0)?;
+                    .insert(&index, &AggregateQuota { used, lost: 0 }, 0)?;
                 reading
                     .lost
                     .extend((lost > 0).then_some((index >> 8, lost)));

@@ -6,7 +6,7 @@
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 
-use netlink_sys::protocols::NETLINK_SOCK_DIAG;
+use libc::NETLINK_SOCK_DIAG;
 use tokio::net::{TcpStream, UnixStream};
 use weave_netlink::raw_netlink::{self, HEADER_LEN};
 
@@ -88,7 +88,7 @@ const TCP_LISTEN: u8 = 10;
 
 /// Queries the kernel with a `struct inet_diag_req_v2`; the response is a `struct inet_diag_msg`.
 fn query_kernel(from: SocketAddr, to: SocketAddr) -> Option<u32> {
-    let mut socket = netlink_sys::Socket::new(NETLINK_SOCK_DIAG).ok()?;
+    let socket = netlink_sys::Socket::new(NETLINK_SOCK_DIAG).ok()?;
     socket.bind_auto().ok()?;
     let kernel = netlink_sys::SocketAddr::new(0, 0);
     socket.send_to(&request(from, to), &kernel, 0).ok()?;

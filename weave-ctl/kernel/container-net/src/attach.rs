@@ -199,7 +199,7 @@ async fn create_pair(
     let Interface { name, mac, mtu, .. } = &request.interface;
     let guest = LinkUnspec::new_with_name(name)
         .mtu(if *mtu == 0 { bridge.mtu } else { *mtu })
-        .append_extra_attribute(LinkAttribute::NetNsFd(request.ns.as_fd().as_raw_fd()));
+        .append_attribute(LinkAttribute::NetNsFd(request.ns.as_fd().as_raw_fd()));
     let guest_end = port.replace(HOST_END, GUEST_END);
 
     pair::create(nl, bridge, port, &guest_end, guest, *mac).await

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use libc::NETLINK_SOCK_DIAG;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
-use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 use weave_common::policy::{FIRST_CLIENT_PORT, TCP, UDP};
 use weave_netlink::raw_netlink;
 use weave_netlink::raw_netlink::ignore_errno;

@@ -133,10 +133,10 @@ pub async fn adopt(
     ipv6::disable(nl, &veth.name).await?;
     identity.write(nl, veth.index).await?;
 
-    let moved = LinkUnspec::new_with_index(veth.index)
+    let moved = LinkUnspec::new_with_ifindex(veth.index)
         .name(port)
         .mtu(bridge::MAX_MTU)
-        .append_extra_attribute(LinkAttribute::Group(UNFINISHED_GROUP))
+        .append_attribute(LinkAttribute::Group(UNFINISHED_GROUP))
         .controller(weave_bridge.index)
         .build();
     nl.change_link(

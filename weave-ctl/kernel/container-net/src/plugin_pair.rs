@@ -104,7 +104,7 @@ async fn rename(nl: &Netlink, from: &str, to: &str) -> Result<(), NetError> {
         return Ok(());
     };
 
-    let change = LinkUnspec::new_with_index(link.index).name(to).build();
+    let change = LinkUnspec::new_with_ifindex(link.index).name(to).build();
     nl.change_link(&format!("rename {from} to {to}"), change)
         .await
 }

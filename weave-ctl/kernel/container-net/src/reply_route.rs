@@ -7,7 +7,6 @@
 //! TABLE: 10.32.0.0/12 dev ethwe, default via ADDRESS-OF-THE-BRIDGE
 //! ```
 
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteScope};
@@ -51,24 +50,21 @@ pub async fn ensure(
     }
 
     let action = format!("route the replies of {server}");
-    let invalid = |error| NetError::kernel(&action, io::Error::other(error));
     let table = FIRST_TABLE.wrapping_add(index);
 
     let mut routes = Vec::new();
     for address in guest.all_addresses_in(None, index).await? {
         let subnet =
             route_through(table, index).destination_prefix(address.network(), address.prefix());
-        routes.push(subnet.map_err(invalid)?.scope(RouteScope::Link));
+        routes.push(subnet.scope(RouteScope::Link));
     }
 
     let any = match gateway {
         IpAddr::V4(_) => IpAddr::from([0_u8; 4]),
         IpAddr::V6(_) => IpAddr::from([0_u8; 16]),
     };
-    let default = route_through(table, index)
-        .destination_prefix(any, 0)
-        .map_err(invalid)?;
-    routes.push(default.gateway(gateway).map_err(invalid)?);
+    let default = route_through(table, index).destination_prefix(any, 0);
+    routes.push(default.gateway(gateway));
 
     for route in routes {
         guest
@@ -77,10 +73,7 @@ pub async fn ensure(
     }
 
     let mut rule = rule(underlay::family(server.ip()));
-    let ports = RulePortRange {
-        start: server.port(),
-        end: server.port(),
-    };
+    let ports = RulePortRange::new(server.port(), server.port());
     rule.attributes.extend([
         RuleAttribute::Table(table),
         RuleAttribute::IpProtocol(IpProtocol::from(protocol as u8)),
@@ -100,7 +93,7 @@ pub async fn ensure(
 
 /// Begins a route in `table` through the interface with this index.
 fn route_through(table: u32, index: u32) -> RouteMessageBuilder<IpAddr> {
-    RouteMessageBuilder::<IpAddr>::new()
+    RouteMessageBuilder::<IpAddr>::new_static()
         .table_id(table)
         .output_interface(index)
 }

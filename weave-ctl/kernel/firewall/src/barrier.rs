@@ -300,7 +300,7 @@ pub async fn remove(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
     let filter = ingress_filter(&nl.link(bridge).await?, PRIORITY);
     nl.change(
         &format!("remove the filter of {bridge}"),
-        Message::DelTrafficFilter(filter),
+        Message::DelFilter(filter),
     )
     .await
 }

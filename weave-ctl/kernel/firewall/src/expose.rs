@@ -270,7 +270,7 @@ async fn missing_route(nl: &Netlink, bridge: &Link, cidr: Cidr) -> Option<RouteM
         return None;
     }
 
-    let route = RouteMessageBuilder::<Ipv4Addr>::new()
+    let route = RouteMessageBuilder::<Ipv4Addr>::new_static()
         .destination_prefix(net.addr.into(), net.prefix_len)
         .output_interface(bridge.index)
         .pref_source(cidr.addr.into())
@@ -282,7 +282,7 @@ async fn missing_route(nl: &Netlink, bridge: &Link, cidr: Cidr) -> Option<RouteM
 
 /// Returns the route that the kernel creates for an IPv6 address.
 fn ipv6_route(bridge: &Link, cidr: Ipv6Network) -> Option<RouteMessage> {
-    let route = RouteMessageBuilder::<Ipv6Addr>::new()
+    let route = RouteMessageBuilder::<Ipv6Addr>::new_static()
         .destination_prefix(cidr.network(), cidr.prefix())
         .output_interface(bridge.index)
         .priority(IPV6_METRIC)

@@ -986,7 +986,7 @@ mod tests {
         let batch = [message(16, 0, 0, 10, &[]), new, message(17, 0, 0, 10, &[])].concat();
 
         let owner = ns.run(move || {
-            let socket = netlink_sys::Socket::new(netlink_sys::protocols::NETLINK_NETFILTER)?;
+            let socket = netlink_sys::Socket::new(libc::NETLINK_NETFILTER)?;
             weave_netlink::raw_netlink::exchange(&socket, &batch, |_| {}).map(|()| socket)
         });
         let owner = match owner.await.unwrap() {

@@ -11,10 +11,10 @@
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
-use std::os::fd::{AsRawFd as _, FromRawFd as _, IntoRawFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 
+use libc::NETLINK_NETFILTER;
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weave_netlink::nfnetlink::{
     attribute, compare, discard, expression, has_table, kernel, load, message, nested, nfta,
     number, numbers, set, text, transaction,
@@ -56,16 +56,13 @@ pub struct Redirect(Socket);
 
 impl From<OwnedFd> for Redirect {
     fn from(socket: OwnedFd) -> Self {
-        // SAFETY: the descriptor is open, and its previous owner has given it up.
-        Self(unsafe { Socket::from_raw_fd(socket.into_raw_fd()) })
+        Self(socket.into())
     }
 }
 
 impl From<Redirect> for OwnedFd {
     fn from(redirect: Redirect) -> Self {
-        let socket = std::mem::ManuallyDrop::new(redirect.0);
-        // SAFETY: the descriptor is open, and its previous owner is never dropped.
-        unsafe { Self::from_raw_fd(socket.as_raw_fd()) }
+        redirect.0.into()
     }
 }
 

@@ -5,9 +5,9 @@
 use std::io;
 use std::net::IpAddr;
 
+use libc::NETLINK_NETFILTER;
 use netlink_packet_core::NLM_F_DUMP;
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use weave_netlink::raw_netlink::{self, find};
 use weave_netlink::{Netns, nfnetlink};
 

@@ -1,8 +1,8 @@
 //! Notification about changes of nftables rules, including those of iptables with the nftables back
 //! end.
 
+use libc::NETLINK_NETFILTER;
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use weave_netlink::nfnetlink::{kernel, nfta};
@@ -41,15 +41,16 @@ impl FirewallSubscription {
     /// # Errors
     /// If notifications were lost, or the runtime can no longer poll the socket.
     pub async fn wait(&self) -> Result<(), NetError> {
-        let mut datagram = Vec::with_capacity(MAX_DATAGRAM);
-        while !raw_netlink::messages(&datagram).any(|change| concerns_weave(&change)) {
-            datagram.clear();
+        let mut datagram = vec![0; MAX_DATAGRAM];
+        loop {
             let received = self
                 .0
                 .async_io(Interest::READABLE, |socket| socket.recv(&mut datagram, 0));
-            received.await.map_err(cannot_watch)?;
+            let length = received.await.map_err(cannot_watch)?;
+            if raw_netlink::messages(&datagram[..length]).any(|change| concerns_weave(&change)) {
+                return Ok(());
+            }
         }
-        Ok(())
     }
 }
 

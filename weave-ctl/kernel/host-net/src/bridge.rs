@@ -90,7 +90,7 @@ pub async fn ensure(nl: &Netlink, config: &BridgeConfig) -> Result<Link, NetErro
     // Identify the bridge by index only, because Linux before 6.2 rejects a request that contains
     // a name while the device is up.
     let options = LinkMessageBuilder::<LinkBridge>::new_with_info_kind(InfoKind::Bridge)
-        .index(bridge.index)
+        .ifindex(bridge.index)
         .stp_state(BridgeStpState::Disabled)
         .mcast_snooping(false)
         .build();
@@ -300,9 +300,9 @@ pub(crate) async fn ensure_vxlan_for(
         let message = LinkMessageBuilder::<LinkVxlan>::new(name)
             .append_info_data(InfoVxlan::CollectMetadata(true))
             .append_info_data(InfoVxlan::Port(port))
-            .append_info_data(InfoVxlan::PortRange(SOURCE_PORTS))
+            .port_range(SOURCE_PORTS.0, SOURCE_PORTS.1)
             .append_info_data(InfoVxlan::Learning(false))
-            .append_info_data(InfoVxlan::UDPZeroCsumRX(true))
+            .append_info_data(InfoVxlan::UdpZeroCsumRx(true))
             .build();
         nl.create_link(&format!("create {name}"), message)
             .await
@@ -352,7 +352,7 @@ pub(crate) async fn add_port(nl: &Netlink, link: &Link, bridge: &Link) -> Result
 /// # Errors
 /// If the kernel refuses, for example because the name is taken. The device may then be left down.
 pub async fn rename(nl: &Netlink, link: &Link, name: &str) -> Result<(), NetError> {
-    let down = LinkUnspec::new_with_index(link.index).down().build();
+    let down = LinkUnspec::new_with_ifindex(link.index).down().build();
     nl.change_link(&format!("set {} down", link.name), down)
         .await?;
     let action = format!("rename {} to {name}", link.name);
@@ -441,7 +441,7 @@ fn permanent_entry(port: &Link, mac: Mac) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
     message.header.ifindex = port.index;
-    message.header.state = NeighbourState::Noarp;
+    message.header.state = NeighbourState::NoArp;
     message.header.flags = NeighbourFlags::Controller | NeighbourFlags::from_bits_retain(STICKY);
     message.attributes = vec![NeighbourAttribute::LinkLayerAddress(mac.into())];
     message

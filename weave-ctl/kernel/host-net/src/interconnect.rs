@@ -84,7 +84,7 @@ async fn create_pair(nl: &Netlink, ours: &Link, other: &Link) -> Result<(), NetE
         .name(our_end.clone())
         .mtu(MAX_MTU)
         .controller(ours.index)
-        .set_info_data(InfoData::Veth(InfoVeth::Peer(far)))
+        .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(far)]))
         .build();
     let created = nl.create_link("create it", message).await;
     created.map_err(|e| NetError::VethPair {

@@ -54,7 +54,7 @@ pub async fn take_over_bridge(nl: &Netlink, bridge: &Link) -> Result<bool, NetEr
         .await?;
 
     let flush = LinkMessageBuilder::<LinkBridge>::new_with_info_kind(InfoKind::Bridge)
-        .index(bridge.index)
+        .ifindex(bridge.index)
         .fdb_flush()
         .build();
     let action = format!("clear the forwarding table of {}", bridge.name);

@@ -113,14 +113,14 @@ pub async fn create(
         let data = vec![InfoNetkit::Mode(NetkitMode::L2), InfoNetkit::Peer(guest)];
         (InfoKind::Netkit, InfoData::Netkit(data))
     } else {
-        (InfoKind::Veth, InfoData::Veth(InfoVeth::Peer(guest)))
+        (InfoKind::Veth, InfoData::Veth(vec![InfoVeth::Peer(guest)]))
     };
 
     let host = LinkMessageBuilder::<LinkUnspec>::new_with_info_kind(kind)
         .name(host_end)
         .mtu(MAX_MTU)
         .controller(bridge.index)
-        .append_extra_attribute(LinkAttribute::Group(UNFINISHED_GROUP))
+        .append_attribute(LinkAttribute::Group(UNFINISHED_GROUP))
         .set_info_data(data);
 
     let created = nl.create_link("create it", with_one_queue(host)).await;
@@ -143,8 +143,8 @@ pub async fn finish(nl: &Netlink, port: &Link) -> Result<(), NetError> {
 /// Builds the message for an end with one queue. By default veth creates a queue for each CPU, and
 /// waits for an RCU grace period when it removes all but one.
 fn with_one_queue(end: LinkMessageBuilder<LinkUnspec>) -> LinkMessage {
-    end.append_extra_attribute(LinkAttribute::NumTxQueues(1))
-        .append_extra_attribute(LinkAttribute::NumRxQueues(1))
+    end.append_attribute(LinkAttribute::NumTxQueues(1))
+        .append_attribute(LinkAttribute::NumRxQueues(1))
         .build()
 }
 

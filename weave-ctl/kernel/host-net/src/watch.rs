@@ -10,12 +10,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
+use libc::{NETLINK_ROUTE, NETLINK_XFRM};
 use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use netlink_sys::Socket;
-use netlink_sys::protocols::{NETLINK_ROUTE, NETLINK_XFRM};
 use rtnetlink::MulticastGroup;
 use tokio::io::unix::AsyncFd;
 use tokio::time::Instant;
@@ -100,7 +100,7 @@ impl KernelWatcher {
         Ok(Self {
             socket: register(socket)?,
             policies: policies.map(register).transpose()?,
-            buffer: Vec::with_capacity(MAX_DATAGRAM),
+            buffer: vec![0; MAX_DATAGRAM],
             ready: VecDeque::new(),
             delay_until: None,
         })
@@ -127,20 +127,20 @@ impl KernelWatcher {
             };
             let mut guard = guard.map_err(|e| NetError::kernel("read network changes", e))?;
 
-            self.buffer.clear();
             match guard.try_io(|socket| socket.get_ref().recv_from(&mut self.buffer, 0)) {
-                Ok(Ok(_)) if is_policy => {
-                    if !xfrm::is_own_change(&self.buffer) {
+                Ok(Ok((length, _))) if is_policy => {
+                    if !xfrm::is_own_change(&self.buffer[..length]) {
                         return Ok(KernelChange::Route);
                     }
                 }
-                Ok(Ok((_, from))) if from.port_number() == 0 => read(&self.buffer, &mut self.ready),
+                Ok(Ok((length, from))) if from.port_number() == 0 => {
+                    read(&self.buffer[..length], &mut self.ready);
+                }
                 // Messages from senders other than the kernel are ignored.
                 Ok(Ok(_)) | Err(_) => {}
                 Ok(Err(e)) if e.raw_os_error() == Some(libc::ENOBUFS) => {
                     return Ok(KernelChange::Lost);
                 }
-                Ok(Err(e)) if e.kind() == io::ErrorKind::Interrupted => {}
                 Ok(Err(e)) => {
                     tracing::debug!(error = %e, "cannot read network changes");
                     self.delay_until = Some(Instant::now() + ERROR_DELAY);

@@ -13,14 +13,17 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use libc::NETLINK_XFRM;
+use netlink_packet_core_xfrm::{
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+};
 use netlink_packet_xfrm::{
     Address, AlgAead, EncapTmpl, Id, ReplayEsn, Selector, UDP_ENCAP_ESPINUDP, UserOffloadDev,
     UserPolicyId, UserPolicyInfo, UserSaId, UserSaInfo, UserTemplate, XFRM_MSG_GETPOLICY,
     XFRM_MSG_GETSA, XFRM_POLICY_ALLOW, XFRM_POLICY_IN, XFRM_POLICY_OUT, XFRM_STATE_ESN, XfrmAttrs,
     XfrmMessage, policy, state,
 };
-use netlink_sys::{Socket, protocols::NETLINK_XFRM};
+use netlink_sys::Socket;
 use weave_common::DECRYPTED_MARK;
 use weave_netlink::link::ignore_errno;
 use weave_netlink::{NetError, Netns, raw_netlink};

@@ -123,10 +123,10 @@ pub fn filter(link: &Link, direction: TcDirection, priority: u16, program: &[Vec
     if direction == TcDirection::Egress {
         filter.header.parent.minor = TcHandle::MIN_EGRESS;
     }
-    filter.header.handle = TcHandle { major: 0, minor: 1 };
+    filter.header.handle = TcHandle::new(0, 1);
     filter.attributes = vec![
         TcAttribute::Kind("bpf".to_owned()),
         TcAttribute::Options(options.into()),
     ];
-    Message::NewTrafficFilter(filter)
+    Message::NewFilter(filter)
 }

@@ -19,8 +19,7 @@ pub enum TcDirection {
 /// Returns a tc handle within the clsact qdisc. A `minor` of 0 identifies the qdisc itself;
 /// `MIN_INGRESS` and `MIN_EGRESS` identify its two hooks.
 fn clsact(minor: u16) -> TcHandle {
-    let major = TcHandle::CLSACT.major;
-    TcHandle { major, minor }
+    TcHandle::new(TcHandle::CLSACT.major, minor)
 }
 
 /// Builds the netlink message that identifies the clsact qdisc of a device.
@@ -49,8 +48,7 @@ impl Netlink {
     /// # Errors
     /// If the kernel rejects the request. The message reads "cannot `action`: …".
     pub async fn add_clsact(&self, action: &str, link: &Link) -> Result<(), NetError> {
-        self.create(action, Message::NewQueueDiscipline(qdisc(link)))
-            .await
+        self.create(action, Message::NewQdisc(qdisc(link))).await
     }
 
     /// Calls `remove`, which should detach filters from the device, and then deletes the clsact
@@ -67,8 +65,7 @@ impl Netlink {
         }
 
         let action = format!("remove the clsact qdisc of {}", link.name);
-        self.change(&action, Message::DelQueueDiscipline(qdisc(link)))
-            .await
+        self.change(&action, Message::DelQdisc(qdisc(link))).await
     }
 
     async fn has_any_filter(&self, link: &Link) -> Result<bool, NetError> {
@@ -113,11 +110,11 @@ impl Netlink {
         let mut message = TcMessage::with_index(ifindex.cast_signed());
         message.header.parent = clsact(minor);
 
-        let request = Message::GetTrafficFilter(message);
+        let request = Message::GetFilter(message);
         let answers = self.dump("list filters", request).await?;
         let priorities = answers.iter().filter_map(|answer| match answer {
             // The upper 16 bits are the priority, the lower 16 bits the protocol.
-            Message::NewTrafficFilter(filter) => Some((filter.header.info >> 16) as u16),
+            Message::NewFilter(filter) => Some((filter.header.info >> 16) as u16),
             _ => None,
         });
         Ok(priorities.collect())

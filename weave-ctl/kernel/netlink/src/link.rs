@@ -3,7 +3,7 @@
 //! A [`Link`] is a snapshot of one device. The methods that this module adds to [`Netlink`] read
 //! and change devices and their addresses.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::{
@@ -191,8 +191,8 @@ impl Link {
                     match item {
                         InfoVxlan::Port(port) => vxlan.port = *port,
                         InfoVxlan::CollectMetadata(on) => vxlan.collects_metadata = *on,
-                        InfoVxlan::UDPZeroCsumRX(on) => vxlan.accepts_zero_checksum = *on,
-                        InfoVxlan::PortRange(range) => vxlan.source_ports = *range,
+                        InfoVxlan::UdpZeroCsumRx(on) => vxlan.accepts_zero_checksum = *on,
+                        InfoVxlan::PortRange(range) => vxlan.source_ports = (range.low, range.high),
                         _ => {}
                     }
                 }
@@ -282,7 +282,7 @@ impl Netlink {
     pub async fn link_in(&self, nsid: i32, index: u32) -> Result<Option<Link>, NetError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
-        message.attributes.push(LinkAttribute::IfNetnsId(nsid));
+        message.attributes.push(LinkAttribute::IfNetNsId(nsid));
         self.get_link(&format!("look up device {index} of a container"), message)
             .await
     }
@@ -345,7 +345,7 @@ impl Netlink {
     /// If the devices cannot be listed.
     pub async fn links_in(&self, nsid: i32) -> Result<Vec<Link>, NetError> {
         let mut message = LinkMessage::default();
-        message.attributes.push(LinkAttribute::IfNetnsId(nsid));
+        message.attributes.push(LinkAttribute::IfNetNsId(nsid));
 
         match self
             .dump("list the devices of a container", Message::GetLink(message))
@@ -453,6 +453,8 @@ impl Netlink {
         {
             // The device was deleted in the meantime.
             Err(e) if e.errno() == Some(libc::ENODEV) => return Ok(Vec::new()),
+            // Its whole namespace was.
+            Err(e) if nsid.is_some() && e.errno() == Some(libc::EINVAL) => return Ok(Vec::new()),
             answers => answers?,
         };
 
@@ -488,7 +490,7 @@ impl Netlink {
     /// # Errors
     /// If the device is gone, or the kernel rejects the request.
     pub async fn set_up(&self, link: &Link) -> Result<(), NetError> {
-        let message = LinkUnspec::new_with_index(link.index).up().build();
+        let message = LinkUnspec::new_with_ifindex(link.index).up().build();
         self.change_link(&format!("set {} up", link.name), message)
             .await
     }
@@ -498,7 +500,7 @@ impl Netlink {
     /// # Errors
     /// If the kernel rejects the request.
     pub async fn set_down(&self, link: &Link) -> Result<(), NetError> {
-        let message = LinkUnspec::new_with_index(link.index).down().build();
+        let message = LinkUnspec::new_with_ifindex(link.index).down().build();
         let changed = self
             .change_link(&format!("set {} down", link.name), message)
             .await;
@@ -513,10 +515,10 @@ impl Netlink {
     /// down.
     pub async fn rename(&self, link: &Link, name: &str) -> Result<(), NetError> {
         let action = format!("rename {} to {name}", link.name);
-        let down = LinkUnspec::new_with_index(link.index).down().build();
+        let down = LinkUnspec::new_with_ifindex(link.index).down().build();
         self.change_link(&action, down).await?;
 
-        let renamed = LinkUnspec::new_with_index(link.index)
+        let renamed = LinkUnspec::new_with_ifindex(link.index)
             .name(name)
             .up()
             .build();
@@ -551,7 +553,7 @@ impl Netlink {
     /// # Errors
     /// If the kernel rejects the request. A missing device is not an error.
     pub async fn delete(&self, link: &Link) -> Result<(), NetError> {
-        let message = LinkUnspec::new_with_index(link.index).build();
+        let message = LinkUnspec::new_with_ifindex(link.index).build();
         let action = format!("delete {}", link.name);
         let deleted = self.change(&action, Message::DelLink(message)).await;
         ignore_errno(deleted, libc::ENODEV)
@@ -577,7 +579,7 @@ impl Netlink {
         index: u32,
         value: LinkAttribute,
     ) -> Result<(), NetError> {
-        let link = LinkUnspec::new_with_index(index).append_extra_attribute(value);
+        let link = LinkUnspec::new_with_ifindex(index).append_attribute(value);
         self.change_link(action, link.build()).await
     }
 
@@ -618,8 +620,8 @@ impl Netlink {
         }
 
         let names = names.into_iter().map(Prop::AltIfName).collect();
-        let link = LinkUnspec::new_with_index(index)
-            .append_extra_attribute(LinkAttribute::PropList(names));
+        let link =
+            LinkUnspec::new_with_ifindex(index).append_attribute(LinkAttribute::PropList(names));
         self.add(action, Message::NewLinkProp(link.build())).await
     }
 
@@ -638,8 +640,8 @@ impl Netlink {
         }
 
         let names = names.into_iter().map(Prop::AltIfName).collect();
-        let link = LinkUnspec::new_with_index(index)
-            .append_extra_attribute(LinkAttribute::PropList(names));
+        let link =
+            LinkUnspec::new_with_ifindex(index).append_attribute(LinkAttribute::PropList(names));
         self.change(action, Message::DelLinkProp(link.build()))
             .await
     }
@@ -675,20 +677,14 @@ fn links(answers: Vec<Message>) -> impl Iterator<Item = Link> {
 /// turned off for IPv6, so the address is usable immediately. This is safe because weave's
 /// allocator never gives the same address to two containers.
 pub(crate) fn address_message(link: &Link, address: IpNetwork) -> AddressMessage {
-    match address {
-        IpNetwork::V4(address) => AddressMessageBuilder::<Ipv4Addr>::new()
-            .index(link.index)
-            .address(address.ip(), address.prefix())
-            .build(),
-        IpNetwork::V6(address) => {
-            let mut message = AddressMessageBuilder::<Ipv6Addr>::new()
-                .index(link.index)
-                .address(address.ip(), address.prefix())
-                .build();
-            message.header.flags = AddressHeaderFlags::Nodad;
-            message
-        }
+    let mut message = AddressMessageBuilder::<IpAddr>::new()
+        .ifindex(link.index)
+        .address(address.ip(), address.prefix())
+        .build();
+    if address.is_ipv6() {
+        message.header.flags = AddressHeaderFlags::NoDad;
     }
+    message
 }
 
 fn address_of(message: &AddressMessage) -> Option<IpNetwork> {

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::{Duration, Instant};
 
+use libc::NETLINK_ROUTE;
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_ROUTE;
 use rtnetlink::MulticastGroup;
 
 use crate::link::Link;
@@ -103,7 +103,7 @@ impl LinkTable {
             // Each datagram contains one notification. Only its start is needed, and the kernel
             // discards the bytes that don't fit in the buffer.
             let mut head = [0; HEAD_LEN];
-            match self.notifications.recv(&mut &mut head[..], 0) {
+            match self.notifications.recv(&mut head, 0) {
                 Ok(_) => self
                     .stale
                     .extend(head.last_chunk().copied().map(u32::from_ne_bytes)),

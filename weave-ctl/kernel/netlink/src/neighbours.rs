@@ -41,10 +41,8 @@ fn parse_silent(message: Message) -> Option<SilentNeighbour> {
     let Message::NewNeighbour(entry) = message else {
         return None;
     };
-    if !matches!(
-        entry.header.state,
-        NeighbourState::Failed | NeighbourState::Incomplete | NeighbourState::Probe
-    ) {
+    let unanswered = NeighbourState::Failed | NeighbourState::Incomplete | NeighbourState::Probe;
+    if !entry.header.state.intersects(unanswered) {
         return None;
     }
 

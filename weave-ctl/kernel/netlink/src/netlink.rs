@@ -11,13 +11,14 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
-    NetlinkPayload,
+    DoneMessage, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_EXCL, NLM_F_MULTIPART,
+    NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_route::RouteNetlinkMessage as Message;
-use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
+use netlink_packet_route::nsid::{NsIdAttribute, NsIdMessage};
 use netlink_packet_route::route::RouteMessage;
-use rtnetlink::Handle;
+use netlink_proto::{ConnectionHandle, NetlinkProtoError};
+use netlink_sys::SocketAddr;
 use tokio::runtime;
 use tokio::sync::Mutex;
 
@@ -25,9 +26,6 @@ use crate::link::ignore_errno;
 use crate::link_table::LinkTable;
 use crate::{NetError, Netns};
 
-/// Header flag by which the kernel warns that objects changed during a dump, so the dump may be
-/// inconsistent.
-const NLM_F_DUMP_INTR: u16 = 0x10;
 /// Maximum number of attempts to get a consistent dump.
 const DUMP_ATTEMPTS: usize = 5;
 
@@ -42,7 +40,9 @@ struct NetlinkResponse {
 /// connection.
 #[derive(Clone, Debug)]
 pub struct Netlink {
-    handle: Handle,
+    /// Not `rtnetlink::Handle`, which abandons a dump as soon as an object changes. The kernel would
+    /// then refuse the next attempt with `EBUSY`, and a busy host might never get a complete list.
+    handle: ConnectionHandle<Message>,
     ns: Netns,
     /// Serialises dumps: the kernel allows one at a time per socket and refuses others with
     /// `EBUSY`.
@@ -120,7 +120,11 @@ impl Netlink {
         message.header.address_family = crate::underlay::family(like);
         message.header.table = table;
 
-        let answers = self.dump("list routes", Message::GetRoute(message)).await?;
+        let answers = match self.dump("list routes", Message::GetRoute(message)).await {
+            // The kernel creates a table only when it gets its first route.
+            Err(e) if e.errno() == Some(libc::ENOENT) => return Ok(Vec::new()),
+            answers => answers?,
+        };
         let routes = answers.into_iter().filter_map(|answer| match answer {
             Message::NewRoute(route) if [0, route.header.table].contains(&table) => Some(route),
             _ => None,
@@ -145,9 +149,12 @@ impl Netlink {
         let socket = move || {
             // A netlink socket belongs to the namespace of the thread that created it.
             let _guard = runtime.enter();
+            let (connection, handle, _) =
+                netlink_proto::new_connection(libc::NETLINK_ROUTE).map_err(io_error)?;
             // Enable strict checking, without which the kernel ignores the filters in dump
             // requests.
-            rtnetlink::new_connection_with_strict_check()
+            connection.set_netlink_strict_chk(true)?;
+            io::Result::Ok((connection, handle))
         };
         let opened = if Netns::current()?.id() == ns.id() {
             socket()
@@ -155,7 +162,7 @@ impl Netlink {
             ns.run(socket).await?
         };
 
-        let (connection, handle, _) =
+        let (connection, handle) =
             opened.map_err(|e| NetError::kernel("open a netlink socket", e))?;
         tokio::spawn(connection);
 
@@ -197,19 +204,38 @@ impl Netlink {
     ) -> Result<NetlinkResponse, NetError> {
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | flags;
-        let mut handle = self.handle.clone();
-        let mut stream = handle.request(request).map_err(|_| {
-            NetError::kernel(action, io::Error::other("the netlink connection is closed"))
-        })?;
+        let mut stream = self
+            .handle
+            .request(request, SocketAddr::new(0, 0))
+            .map_err(|e| NetError::kernel(action, io_error(e)))?;
 
         let mut answers = Vec::new();
         let mut interrupted = false;
         while let Some(message) = stream.next().await {
+            let message = match message {
+                Ok(message) => message,
+                // One object that the library cannot parse must not hide the others in a dump.
+                Err(NetlinkProtoError::MalformedMessage { header, .. })
+                    if header.flags & NLM_F_MULTIPART != 0 =>
+                {
+                    interrupted |= header.flags & NLM_F_DUMP_INTR != 0;
+                    continue;
+                }
+                Err(e) => return Err(NetError::kernel(action, io_error(e))),
+            };
+
             interrupted |= message.header.flags & NLM_F_DUMP_INTR != 0;
             match message.payload {
                 NetlinkPayload::InnerMessage(inner) => answers.push(inner),
-                NetlinkPayload::Error(error) if error.raw_code() != 0 => {
-                    let source = io::Error::from_raw_os_error(error.raw_code().saturating_abs());
+                NetlinkPayload::Error(error) if !error.is_ack() => {
+                    return Err(NetError::kernel(action, error.to_io()));
+                }
+                // A dump that fails has the negated error number in its last message.
+                NetlinkPayload::Done(DoneMessage {
+                    code: Some(code @ ..0),
+                    ..
+                }) => {
+                    let source = io::Error::from_raw_os_error(code.saturating_neg());
                     return Err(NetError::kernel(action, source));
                 }
                 _ => {}
@@ -229,18 +255,26 @@ impl Netlink {
     /// If the netlink request fails.
     pub async fn nsid_of(&self, other: &Netns) -> Result<Option<i32>, NetError> {
         let fd = u32::try_from(other.as_fd().as_raw_fd()).unwrap_or_default();
-        let mut message = NsidMessage::default();
-        message.attributes.push(NsidAttribute::Fd(fd));
+        let mut message = NsIdMessage::default();
+        message.attributes.push(NsIdAttribute::Fd(fd));
 
         let action = "look up a network namespace";
         let answers = self.get(action, Message::GetNsId(message)).await?;
         Ok(answers.into_iter().find_map(|answer| match answer {
             Message::NewNsId(found) => found.attributes.into_iter().find_map(|a| match a {
-                NsidAttribute::Id(id) if id >= 0 => Some(id),
+                NsIdAttribute::Id(id) if id >= 0 => Some(id),
                 _ => None,
             }),
             _ => None,
         }))
+    }
+}
+
+/// Converts an error of the connection, and keeps the error number if it has one.
+fn io_error(error: NetlinkProtoError) -> io::Error {
+    match error {
+        NetlinkProtoError::SocketIo(error) => error,
+        error => io::Error::other(error.to_string()),
     }
 }
 

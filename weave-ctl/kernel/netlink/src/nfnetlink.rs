@@ -6,9 +6,9 @@
 
 use std::io;
 
+use libc::NETLINK_NETFILTER;
 use netlink_packet_core::NLM_F_ACK;
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 
 use crate::{NetError, Netns, raw_netlink};
 

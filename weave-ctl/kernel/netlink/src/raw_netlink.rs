@@ -3,11 +3,13 @@
 
 use std::io;
 
-use netlink_packet_core::{NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR};
+use netlink_packet_core::{NLM_F_REQUEST, NetlinkHeader};
 use netlink_sys::Socket;
 
 /// Size of `struct nlmsghdr`, in bytes: length, type, flags, sequence number, port.
-pub const HEADER_LEN: usize = 16;
+pub const HEADER_LEN: usize = NetlinkHeader::LEN;
+const NLMSG_ERROR: u16 = libc::NLMSG_ERROR as u16;
+const NLMSG_DONE: u16 = libc::NLMSG_DONE as u16;
 /// Mask that removes the flag bits from an attribute's type.
 const TYPE_MASK: u16 = 0x3fff;
 
@@ -94,9 +96,9 @@ pub fn ignore_errno<T>(result: io::Result<T>, errno: i32) -> io::Result<()> {
 ///
 /// # Errors
 /// If the socket cannot be opened, or cannot join one of the groups.
-pub fn subscribe(protocol: isize, groups: &[u32]) -> io::Result<Socket> {
-    let mut socket = Socket::new(protocol)?;
-    socket.set_non_blocking(true)?;
+pub fn subscribe(protocol: i32, groups: &[u32]) -> io::Result<Socket> {
+    let socket = Socket::new(protocol)?;
+    socket.set_nonblocking(true)?;
     socket.bind_auto()?;
     groups
         .iter()

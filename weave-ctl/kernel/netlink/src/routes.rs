@@ -228,15 +228,13 @@ async fn add_to_table(nl: &Netlink, link: &Link, route: Route, table: u32) -> Re
         None => format!("add route {network}/{length} dev {}", link.name),
     };
 
-    let invalid = |error| NetError::kernel(action.clone(), std::io::Error::other(error));
-    let mut builder = RouteMessageBuilder::<IpAddr>::new()
+    let mut builder = RouteMessageBuilder::<IpAddr>::new_static()
         .destination_prefix(network, length)
-        .map_err(invalid)?
         .table_id(table)
         .output_interface(link.index)
         .protocol(RouteProtocol::Boot);
     builder = match route.gateway {
-        Some(gateway) => builder.gateway(gateway).map_err(invalid)?,
+        Some(gateway) => builder.gateway(gateway),
         None => builder.scope(RouteScope::Link),
     };
 

@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 
-use netlink_packet_core::DefaultNla;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::neighbour::{
     NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
@@ -17,7 +16,7 @@ use netlink_packet_route::neighbour::{
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteType, RouteVia,
 };
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
+use netlink_packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage as Message};
 use weave_types::socket_address::is_link_local;
 
 use crate::{Mac, NetError, Netlink};
@@ -249,10 +248,6 @@ async fn look_up(
     action: &str,
     flow: UnderlayFlow,
 ) -> Result<Option<RouteMessage>, NetError> {
-    /// Attribute types for the protocol and ports of a flow: `RTA_IP_PROTO`, `RTA_SPORT` and
-    /// `RTA_DPORT` (since Linux 4.17).
-    const UDP_ATTRIBUTES: [u16; 3] = [27, 28, 29];
-
     let UnderlayFlow { remote, zone, .. } = flow;
     let mut message = RouteMessage::default();
     message.header.address_family = family(remote);
@@ -272,16 +267,11 @@ async fn look_up(
     }
 
     if let Some((from, to)) = flow.ports {
-        let values = [
-            vec![libc::IPPROTO_UDP as u8],
-            from.to_be_bytes().into(),
-            to.to_be_bytes().into(),
-        ];
-        for (kind, value) in UDP_ATTRIBUTES.into_iter().zip(values) {
-            message
-                .attributes
-                .push(RouteAttribute::Other(DefaultNla::new(kind, value)));
-        }
+        message.attributes.extend([
+            RouteAttribute::IpProtocol(IpProtocol::Udp),
+            RouteAttribute::Sport(from),
+            RouteAttribute::Dport(to),
+        ]);
     }
 
     let answers = nl.get(action, Message::GetRoute(message)).await?;
@@ -407,8 +397,14 @@ pub fn read(message: &NeighbourMessage) -> Neighbour {
             _ => None,
         });
 
-    use NeighbourState::{Delay, Noarp, Permanent, Probe, Reachable, Stale};
-    let usable = [Reachable, Stale, Delay, Probe, Permanent, Noarp].contains(&message.header.state);
+    let usable = message.header.state.intersects(
+        NeighbourState::Reachable
+            | NeighbourState::Stale
+            | NeighbourState::Delay
+            | NeighbourState::Probe
+            | NeighbourState::Permanent
+            | NeighbourState::NoArp,
+    );
     Neighbour {
         mac,
         usable: usable && mac.is_some(),

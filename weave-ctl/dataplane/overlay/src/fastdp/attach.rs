@@ -5,6 +5,7 @@
 //! `Hook` lists the positions at which a program can run, each with its program, direction and
 //! priority. TCX links are pinned in the BPF directory, where the next daemon finds them.
 
+use std::ffi::CString;
 use std::fs;
 use std::io;
 use std::os::fd::AsFd;
@@ -12,7 +13,7 @@ use std::path::{Path, PathBuf};
 use weave_netlink::TcDirection;
 
 use aya::programs::links::{FdLink, LinkError, PinnedLink};
-use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions, TcHandle};
+use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttach, TcHandle};
 use aya::programs::{LinkOrder, ProgramError, SchedClassifier, TcAttachType, TcError};
 
 use super::loader::links_dir;
@@ -226,7 +227,7 @@ pub(crate) fn attach(
     }
 
     if mode == AttachMode::Tcx {
-        match attach_tcx(program, &link_pin(bpf_dir, hook, ifindex), hook, interface) {
+        match attach_tcx(program, &link_pin(bpf_dir, hook, ifindex), hook, ifindex) {
             Ok(()) => return Ok(AttachMode::Tcx),
             Err(error) if is_unsupported(&error) => {
                 tracing::info!("this kernel has no TCX (needs Linux 6.6): attaching to clsact");
@@ -265,7 +266,7 @@ fn attach_tcx(
     program: &mut SchedClassifier,
     pin: &Path,
     hook: Hook,
-    interface: &str,
+    ifindex: u32,
 ) -> anyhow::Result<()> {
     match PinnedLink::from_pin(pin) {
         Ok(pinned) => {
@@ -297,10 +298,12 @@ fn attach_tcx(
         LinkOrder::first()
     };
 
-    let id = program.attach_with_options(
-        interface,
-        hook.attach_type(),
-        TcAttachOptions::TcxOrder(order),
+    let id = program.attach(
+        ifindex,
+        TcAttach::Tcx {
+            attach_type: hook.attach_type(),
+            order,
+        },
     )?;
     let link: FdLink = program.take_link(id)?.try_into()?;
 
@@ -314,6 +317,7 @@ fn attach_tcx(
 }
 
 fn attach_clsact(program: &mut SchedClassifier, hook: Hook, interface: &str) -> anyhow::Result<()> {
+    let interface = &CString::new(interface)?;
     match tc::qdisc_add_clsact(interface) {
         Ok(()) => {}
         Err(TcError::AlreadyAttached) => {}
@@ -322,23 +326,19 @@ fn attach_clsact(program: &mut SchedClassifier, hook: Hook, interface: &str) -> 
         Err(error) => return Err(error.into()),
     }
 
-    let options = TcAttachOptions::Netlink(NlOptions {
+    let parent = hook.attach_type().into();
+    let options = NlOptions {
         priority: hook.priority(),
         handle: HANDLE,
         ..NlOptions::default()
-    });
-    let id = match program.attach_with_options(interface, hook.attach_type(), options) {
+    };
+    let id = match program.attach(interface, TcAttach::Netlink { parent, options }) {
         Ok(id) => id,
         Err(ProgramError::TcError(TcError::NetlinkError(error)))
             if error.raw_os_error() == Some(libc::EEXIST) =>
         {
-            let old = SchedClassifierLink::attached(
-                interface,
-                hook.attach_type(),
-                hook.priority(),
-                HANDLE,
-                None,
-            )?;
+            let old =
+                SchedClassifierLink::attached(interface, parent, hook.priority(), HANDLE, None)?;
             program.attach_to_link(old)?
         }
         Err(error) => return Err(error.into()),
@@ -364,10 +364,14 @@ pub(crate) fn detach(bpf_dir: &Path, hook: Hook, interface: &str, ifindex: u32) 
 
 /// Removes the clsact filter of `hook`, if there is one.
 pub(crate) fn remove_filter_of(hook: Hook, interface: &str) {
+    let Ok(interface) = CString::new(interface) else {
+        return;
+    };
+
     // Dropping the link deletes the filter.
     drop(SchedClassifierLink::attached(
-        interface,
-        hook.attach_type(),
+        &interface,
+        hook.attach_type().into(),
         hook.priority(),
         HANDLE,
         None,
@@ -385,7 +389,8 @@ pub fn is_attached(hook: Hook, interface: &str) -> Option<bool> {
         return netkit::has_program(nix::net::if_::if_nametoindex(interface).ok()?);
     }
 
-    let (_, programs) = SchedClassifier::query_tcx(interface, hook.attach_type()).ok()?;
+    let interface = CString::new(interface).ok()?;
+    let (_, programs) = SchedClassifier::query_tcx(&interface, hook.attach_type()).ok()?;
     let wanted = hook.program().as_bytes();
     let wanted = wanted.get(..NAME_LENGTH).unwrap_or(wanted);
     Some(programs.iter().any(|program| program.name() == wanted))

@@ -167,7 +167,7 @@ impl FastPathMaps {
         let result = change(self);
         self.last_generation += 1;
         self.generation
-            .set(0, self.last_generation, 0)
+            .set(0, &self.last_generation, 0)
             .map_err(failed("GENERATION"))?;
 
         result
@@ -187,7 +187,7 @@ impl FastPathMaps {
         let nanos = end.map_or(0, |end| {
             u64::try_from(end.as_nanos()).unwrap_or(u64::MAX).max(1)
         });
-        self.lease.set(0, nanos, 0).map_err(failed("LEASE"))
+        self.lease.set(0, &nanos, 0).map_err(failed("LEASE"))
     }
 
     /// Returns the configuration as the BPF programs see it.
@@ -204,7 +204,7 @@ impl FastPathMaps {
     /// If the configuration cannot be written to its BPF map.
     pub fn set_config(&mut self, config: Config) -> Result<(), MapsError> {
         self.config_repaired += usize::from(self.is_config_changed()?);
-        self.change(|maps| maps.config.set(0, config, 0).map_err(failed("CONFIG")))?;
+        self.change(|maps| maps.config.set(0, &config, 0).map_err(failed("CONFIG")))?;
         self.written_config = Some(config);
         Ok(())
     }
@@ -498,7 +498,7 @@ impl FastPathMaps {
         let zeros = aya::util::nr_cpus()
             .map_err(|(_, error)| MapError::from(error))
             .and_then(|cpus| {
-                let zeros = vec![NeighbourTraffic::default(); cpus];
+                let zeros = vec![NeighbourTraffic::default(); cpus.get() as usize];
                 PerCpuValues::try_from(zeros).map_err(MapError::from)
             })
             .map_err(failed("NEIGHBOURS"))?;

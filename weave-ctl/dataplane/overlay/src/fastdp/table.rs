@@ -79,7 +79,7 @@ impl<K: Pod, V: Pod> BpfHashMap<K, V> {
     /// If the kernel refuses an update, for example because the map is full.
     pub fn set(&mut self, key: K, value: Option<V>) -> Result<(), MapsError> {
         match value {
-            Some(value) => self.map.insert(key, value, 0),
+            Some(value) => self.map.insert(&key, &value, 0),
             None => match self.map.remove(&key) {
                 Err(MapError::KeyNotFound) => Ok(()),
                 Err(MapError::SyscallError(error))
@@ -326,7 +326,7 @@ impl<K: Pod + Ord, V: Pod + PartialEq> MirroredTrie<K, V> {
         }
 
         let result = match value {
-            Some(value) => self.map.insert(&Key::new(bits, key), value, 0),
+            Some(value) => self.map.insert(&Key::new(bits, key), &value, 0),
             None => self.map.remove(&Key::new(bits, key)),
         };
         result.map_err(failed(self.name))?;

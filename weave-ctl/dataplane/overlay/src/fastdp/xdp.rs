@@ -186,7 +186,7 @@ fn replace(program: &mut Xdp, pin: &Path) -> anyhow::Result<()> {
 
 fn create(program: &mut Xdp, pin: &Path, ifindex: u32, mode: XdpMode) -> anyhow::Result<()> {
     pin.parent().map(fs::create_dir_all).transpose()?;
-    let id = program.attach_to_if_index(ifindex, mode)?;
+    let id = program.attach(ifindex, mode)?;
     FdLink::try_from(program.take_link(id)?)?.pin(pin)?;
     Ok(())
 }

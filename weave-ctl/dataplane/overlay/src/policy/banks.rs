@@ -135,7 +135,7 @@ impl PolicyBanks {
         self.ports.replace(&ports)?;
 
         self.map
-            .set(0, settings, 0)
+            .set(0, &settings, 0)
             .map_err(failed(pins::SETTINGS))?;
 
         self.settings = settings;
@@ -157,7 +157,7 @@ impl PolicyBanks {
         // A new generation invalidates the programs' cache. Adding 2 keeps the same bank in use.
         self.settings.generation = self.settings.generation.wrapping_add(2);
         self.map
-            .set(0, self.settings, 0)
+            .set(0, &self.settings, 0)
             .map_err(failed(pins::SETTINGS))
     }
 

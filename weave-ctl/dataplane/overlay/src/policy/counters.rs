@@ -79,7 +79,11 @@ impl DenialCounters {
 
 fn create(map: &mut CounterMap, key: u32) -> anyhow::Result<()> {
     let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?;
-    Ok(map.insert(key, PerCpuValues::try_from(vec![0; cpus])?, 0)?)
+    Ok(map.insert(
+        &key,
+        PerCpuValues::try_from(vec![0; cpus.get() as usize])?,
+        0,
+    )?)
 }
 
 fn sums(map: &CounterMap) -> BTreeMap<u32, u64> {

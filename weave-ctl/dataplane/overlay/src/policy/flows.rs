@@ -74,7 +74,7 @@ impl FlowTables {
     }
 
     fn write(&mut self) -> Result<(), MapsError> {
-        self.map.set(0, self.host, 0).map_err(failed(pins::HOST))
+        self.map.set(0, &self.host, 0).map_err(failed(pins::HOST))
     }
 
     /// Removes the tables of a port.

@@ -46,7 +46,7 @@ impl BpfMeter {
         // The programs only send a wake-up while the peer's flag is clear, so clear the flags that
         // an earlier daemon may have left set.
         for id in 0..MAX_PEERS {
-            meter.flags.set(id, 0, 0).map_err(failed("TRAFFIC"))?;
+            meter.flags.set(id, &0, 0).map_err(failed("TRAFFIC"))?;
         }
 
         Ok(meter)
@@ -81,7 +81,7 @@ impl TrafficMeter for BpfMeter {
         let TrafficSource::Kernel(id) = source else {
             return;
         };
-        if let Err(error) = self.flags.set(u32::from(id.get()), 0, 0) {
+        if let Err(error) = self.flags.set(u32::from(id.get()), &0, 0) {
             tracing::debug!(%error, "cannot reset a traffic flag, trying again");
             self.wakeups.add(source);
         }

@@ -7,9 +7,9 @@ use std::fs;
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::PathBuf;
 
+use libc::NETLINK_ROUTE;
 use netlink_packet_core::NLM_F_ACK;
 use netlink_sys::Socket;
-use netlink_sys::protocols::NETLINK_ROUTE;
 use weave_netlink::netns::{NetnsId, path_of_pid};
 use weave_netlink::{Netlink, Netns, raw_netlink};
 

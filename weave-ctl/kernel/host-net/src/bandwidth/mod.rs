@@ -142,7 +142,7 @@ async fn install(nl: &Netlink, port: &Link, limits: BandwidthLimits) -> Result<(
 
 async fn create_ifb(nl: &Netlink, name: &str) -> Result<Link, NetError> {
     let kind = LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Ifb)]);
-    let message = LinkUnspec::new_with_name(name).append_extra_attribute(kind);
+    let message = LinkUnspec::new_with_name(name).append_attribute(kind);
     let action = format!("create {name} (needs the kernel module ifb)");
     nl.create_link(&action, message.build()).await?;
     ipv6::disable(nl, name).await?;

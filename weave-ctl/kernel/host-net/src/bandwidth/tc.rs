@@ -4,9 +4,9 @@
 use netlink_packet_core::DefaultNla;
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::tc::{
-    TcAction, TcActionAttribute, TcActionMirror, TcActionMirrorOption, TcActionOption,
-    TcActionType, TcAttribute, TcFilterU32, TcFilterU32Option, TcHandle, TcMessage, TcMirror,
-    TcMirrorActionType, TcOption, TcU32Key, TcU32Selector, TcU32SelectorFlags,
+    TcAction, TcActionAttribute, TcActionGeneric, TcActionMirror, TcActionMirrorOption,
+    TcActionOption, TcActionType, TcAttribute, TcFilterU32, TcFilterU32Option, TcHandle, TcMessage,
+    TcMirror, TcMirrorActionType, TcOption, TcU32Key, TcU32Selector, TcU32SelectorFlags,
 };
 use weave_netlink::filter::ingress_filter;
 use weave_netlink::link::Link;
@@ -15,10 +15,7 @@ use weave_netlink::{NetError, Netlink, TcDirection};
 use super::BandwidthLimit;
 
 /// Handle that distinguishes the qdiscs of weave from others.
-const HANDLE: TcHandle = TcHandle {
-    major: 0x7765,
-    minor: 0,
-};
+const HANDLE: TcHandle = TcHandle::new(0x7765, 0);
 /// Priority of the redirection filter, chosen so that it runs after the port's BPF programs.
 const PRIORITY: u16 = 0x7770;
 /// Attributes of a token bucket filter, from `linux/pkt_sched.h`.
@@ -85,8 +82,7 @@ pub(super) async fn set_bucket(
         "limit the rate of {} (needs the kernel module sch_tbf)",
         link.name
     );
-    nl.replace(&action, Message::NewQueueDiscipline(qdisc))
-        .await
+    nl.replace(&action, Message::NewQdisc(qdisc)).await
 }
 
 fn saturated_u32_bytes(value: u64) -> [u8; 4] {
@@ -99,17 +95,17 @@ pub(super) async fn remove_bucket(nl: &Netlink, link: &Link) -> Result<(), NetEr
         return Ok(());
     }
 
-    let request = Message::DelQueueDiscipline(message(link, TcHandle::ROOT, HANDLE));
+    let request = Message::DelQdisc(message(link, TcHandle::ROOT, HANDLE));
     let action = format!("remove the rate limit of {}", link.name);
     nl.change(&action, request).await
 }
 
 /// Returns the indices of the devices that [`set_bucket`] has limited.
 pub(super) async fn devices_with_bucket(nl: &Netlink) -> Result<Vec<u32>, NetError> {
-    let request = Message::GetQueueDiscipline(TcMessage::default());
+    let request = Message::GetQdisc(TcMessage::default());
     let answers = nl.dump("list qdiscs", request).await?;
     let ours = answers.into_iter().filter_map(|answer| match answer {
-        Message::NewQueueDiscipline(qdisc) if qdisc.header.handle == HANDLE => {
+        Message::NewQdisc(qdisc) if qdisc.header.handle == HANDLE => {
             Some(qdisc.header.index.cast_unsigned())
         }
         _ => None,
@@ -133,17 +129,15 @@ pub(super) async fn redirect(nl: &Netlink, port: &Link, to: &Link) -> Result<(),
 
     let mut match_all = TcU32Selector::default();
     match_all.flags = TcU32SelectorFlags::Terminal;
-    match_all.nkeys = 1;
     match_all.keys = vec![TcU32Key::default()];
 
-    let mut mirror = TcMirror::default();
-    mirror.generic.action = TcActionType::Stolen;
-    mirror.eaction = TcMirrorActionType::EgressRedir;
-    mirror.ifindex = to.index;
+    let mut generic = TcActionGeneric::default();
+    generic.action = TcActionType::Stolen;
+    let mirror = TcMirror::new(generic, TcMirrorActionType::EgressRedir, to.index);
     let mut mirred = TcAction::default();
     mirred.attributes = vec![
         TcActionAttribute::Kind(TcActionMirror::KIND.to_owned()),
-        TcActionAttribute::Options(vec![TcActionOption::Mirror(TcActionMirrorOption::Parms(
+        TcActionAttribute::Options(vec![TcActionOption::Mirror(TcActionMirrorOption::Params(
             mirror,
         ))]),
     ];
@@ -157,7 +151,7 @@ pub(super) async fn redirect(nl: &Netlink, port: &Link, to: &Link) -> Result<(),
         TcAttribute::Kind(TcFilterU32::KIND.to_owned()),
         TcAttribute::Options(options.map(TcOption::U32).into()),
     ];
-    nl.add(&action, Message::NewTrafficFilter(filter)).await
+    nl.add(&action, Message::NewFilter(filter)).await
 }
 
 /// Removes the filter of [`redirect`], if there is one.
@@ -167,9 +161,6 @@ pub(super) async fn remove_redirection(nl: &Netlink, port: &Link) -> Result<(), 
     }
 
     let action = format!("remove the redirection of {}", port.name);
-    nl.change(
-        &action,
-        Message::DelTrafficFilter(ingress_filter(port, PRIORITY)),
-    )
-    .await
+    nl.change(&action, Message::DelFilter(ingress_filter(port, PRIORITY)))
+        .await
 }

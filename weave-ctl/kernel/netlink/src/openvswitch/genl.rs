@@ -3,8 +3,9 @@
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
+use libc::NETLINK_GENERIC;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
-use netlink_sys::{SocketAddr, protocols::NETLINK_GENERIC};
+use netlink_sys::SocketAddr;
 
 use crate::raw_netlink::{self, KernelMessage, find_array};
 
@@ -72,7 +73,7 @@ impl GenlSocket {
     /// # Errors
     /// If the socket cannot be created, bound or connected.
     pub fn open() -> io::Result<Self> {
-        let mut socket = netlink_sys::Socket::new(NETLINK_GENERIC)?;
+        let socket = netlink_sys::Socket::new(NETLINK_GENERIC)?;
         let port = socket.bind_auto()?.port_number();
         // Connect to the kernel (port 0), so that other processes cannot send to this socket.
         socket.connect(&SocketAddr::new(0, 0))?;
@@ -81,7 +82,7 @@ impl GenlSocket {
             socket,
             port,
             sequence: 0,
-            buffer: Vec::with_capacity(BUFFER_SIZE),
+            buffer: vec![0; BUFFER_SIZE],
         })
     }
 
@@ -146,9 +147,8 @@ impl GenlSocket {
 
     /// Returns the messages in the next datagram, without waiting for one.
     pub(super) fn receive(&mut self) -> io::Result<impl Iterator<Item = KernelMessage<'_>>> {
-        self.buffer.clear();
-        self.socket.recv(&mut self.buffer, libc::MSG_DONTWAIT)?;
-        Ok(raw_netlink::messages(&self.buffer))
+        let length = self.socket.recv(&mut self.buffer, libc::MSG_DONTWAIT)?;
+        Ok(raw_netlink::messages(&self.buffer[..length]))
     }
 }
 
