@@ -35,10 +35,8 @@ pub struct TestChannels {
 }
 
 fn decode(payload: &[u8]) -> BTreeSet<u64> {
-    payload
-        .chunks_exact(8)
-        .map(|c| u64::from_be_bytes(c.try_into().unwrap()))
-        .collect()
+    let (numbers, _) = payload.as_chunks();
+    numbers.iter().copied().map(u64::from_be_bytes).collect()
 }
 
 fn numbers(data: &GossipData) -> &BTreeSet<u64> {

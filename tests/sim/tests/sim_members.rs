@@ -101,8 +101,8 @@ fn a_floating_address_stays_with_its_grant_whichever_member_claims_it() {
     world.run_until("answers", 60, |world| world.ledger.all_answered());
     world.run(5);
 
-    for node in 0..3 {
-        let allowed = world.nodes[node].allowed.as_ref().unwrap();
+    for node in &world.nodes[..3] {
+        let allowed = node.allowed.as_ref().unwrap();
         assert_eq!(
             [1, 2].map(|host| allowed.allows(name(host), floating.into())),
             [true, false]

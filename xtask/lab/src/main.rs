@@ -16,6 +16,8 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+// A dependency only for the sake of its features: see Cargo.toml.
+use weave_api as _;
 use xtask::packages::AssumeYes;
 use xtask::{packages, setup, shell};
 

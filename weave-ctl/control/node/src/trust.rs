@@ -476,7 +476,7 @@ impl RecordSet for HostTrust {
             && let Some((key, roster)) = keys.next().zip(self.roster())
         {
             if let Some(line) = roster.line(key) {
-                lines.extend(line.bytes().chain([b'\n']));
+                lines.extend(line.bytes().chain(*b"\n"));
             }
         }
         lines

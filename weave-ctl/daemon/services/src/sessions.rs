@@ -65,9 +65,9 @@ impl<T> RelaySessionTable<T> {
 
     fn oldest_of_largest(&self) -> Option<(RelayClient, u64)> {
         let mut largest = *self.sizes[0].iter().max_by_key(|(_, size)| **size)?.0;
-        for level in 1..3 {
+        for (level, sizes) in self.sizes.iter().enumerate().skip(1) {
             // The key of a group sorts directly before those of its members.
-            let members = self.sizes[level]
+            let members = sizes
                 .range(largest..)
                 .take_while(|(key, _)| groups(**key)[level - 1] == largest);
             largest = *members.max_by_key(|(_, size)| **size)?.0;

@@ -263,7 +263,6 @@ impl KubeApi {
 
     /// Returns a stream that yields once initially, and then whenever a pod in weave's namespace
     /// changes on this node.
-    #[must_use]
     pub fn watch_own_pods(&self, node: &str) -> BoxStream<'static, ()> {
         let changes = self.watch(WatchedResource {
             fields: on_node(node),

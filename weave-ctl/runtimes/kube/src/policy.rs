@@ -8,7 +8,6 @@ use crate::watch::WatchedResource;
 
 /// Returns the changes to objects of all kinds. Each kind begins with a complete list, and the
 /// stream never ends.
-#[must_use]
 pub fn changes(api: &KubeApi) -> BoxStream<'static, (KubeObjectKind, WatchChange)> {
     let watches =
         KubeObjectKind::ALL.map(|kind| api.watch(resource(kind)).map(move |change| (kind, change)));

@@ -115,7 +115,6 @@ impl KubeApi {
 
     /// Returns a stream with the initial state of the Secret `name`, and its state after each
     /// change.
-    #[must_use]
     pub fn watch_secret(&self, name: &str) -> BoxStream<'static, SecretState> {
         let changes = self.watch(WatchedResource {
             fields: format!("metadata.name={name}"),

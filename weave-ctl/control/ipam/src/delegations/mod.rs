@@ -564,7 +564,7 @@ impl RecordSet for Delegations {
         {
             let delegation = self.records.get(&key).map(|stored| &stored.line);
             if let Some(line) = delegation.or_else(|| Some(&self.usage_at(key)?.line)) {
-                lines.extend(line.bytes().chain([b'\n']));
+                lines.extend(line.bytes().chain(*b"\n"));
             }
         }
 

@@ -116,9 +116,10 @@ impl IncomingHalf {
     /// failure of a packet that was sent earlier.
     pub(crate) fn process_batch(&mut self, socket: &FamilySocket, buffer: &mut [u8]) {
         let mut meta = [RecvMeta::default(); MAX_MESSAGES];
-        let mut chunks = buffer.chunks_exact_mut(MESSAGE_BUFFER_LEN);
-        let mut buffers: [IoSliceMut<'_>; MAX_MESSAGES] =
-            std::array::from_fn(|_| IoSliceMut::new(chunks.next().unwrap_or_default()));
+        let mut chunks = buffer.as_chunks_mut::<MESSAGE_BUFFER_LEN>().0.iter_mut();
+        let mut buffers: [IoSliceMut<'_>; MAX_MESSAGES] = std::array::from_fn(|_| {
+            IoSliceMut::new(chunks.next().map_or_default(|chunk| &mut chunk[..]))
+        });
         let Ok(count) = socket.receive(&mut buffers, &mut meta) else {
             return;
         };

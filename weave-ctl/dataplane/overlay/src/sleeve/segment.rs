@@ -74,8 +74,8 @@ impl VnetHeader {
             self.csum_offset,
         ];
 
-        for (to, number) in bytes[2..].chunks_exact_mut(2).zip(rest) {
-            to.copy_from_slice(&number.to_ne_bytes());
+        for (to, number) in bytes[2..].as_chunks_mut().0.iter_mut().zip(rest) {
+            *to = number.to_ne_bytes();
         }
         bytes
     }
