@@ -15,7 +15,7 @@ use crate::{Env, Outcome, note, out};
 /// Run a Docker Compose project on several hosts
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  weave compose up\n  weave compose logs -f web\n  weave compose exec db psql\n  weave compose -f compose.yaml -f production.yaml up\n  weave compose setup proxy web"
+    after_help = "Examples:\n  weave compose up\n  TAG=v2 weave compose up web\n  weave compose rollback\n  weave compose logs -f web\n  weave compose exec db psql\n  weave compose -f compose.yaml -f production.yaml up\n  weave compose setup proxy web"
 )]
 pub(crate) struct ComposeArgs {
     #[command(subcommand)]
@@ -26,11 +26,13 @@ pub(crate) struct ComposeArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// Copy the project to the hosts in x-weave.hosts over SSH, and start or update its services
+    /// Deploy the project to the hosts in x-weave.hosts over SSH, as one release
     Up(UpArgs),
+    /// Return to the release before the current one
+    Rollback(RollbackArgs),
     /// Remove the project's containers on all its hosts
     Down(ForwardedArgs),
-    /// List the project's containers on all its hosts
+    /// Show the release, and list its containers on all hosts
     Ps(ForwardedArgs),
     /// Show the logs of all hosts
     Logs(ForwardedArgs),
@@ -42,7 +44,7 @@ enum Action {
     Pull(ForwardedArgs),
     /// Run a command in a service's container, on its first host
     Exec(ForwardedArgs),
-    /// Run a command in a new container of a service, on its first host
+    /// Run a command in a new container of a service as it is here, on its first host
     Run(ForwardedArgs),
     /// Put the project's networks on weave, and choose the services that run on this host
     Setup(SetupArgs),
@@ -50,15 +52,20 @@ enum Action {
     Undo(ProjectArgs),
     /// Work for another machine's 'weave compose'
     #[command(hide = true)]
-    Agent {
+    Serve {
         project: String,
-        #[arg(last = true)]
-        arguments: Vec<String>,
+        command: Option<String>,
     },
 }
 
 #[derive(Debug, clap::Args)]
 struct UpArgs {
+    /// Deploy only these services and their dependencies
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    /// Build images even if none of their files has changed
+    #[arg(long)]
+    build: bool,
     /// Check the hosts, and only show what would change
     #[arg(long)]
     dry_run: bool,
@@ -67,13 +74,20 @@ struct UpArgs {
     #[arg(short, long, hide = true)]
     detach: bool,
     #[arg(long, hide = true)]
-    build: bool,
-    #[arg(long, hide = true)]
     wait: bool,
     #[arg(long, hide = true)]
     remove_orphans: bool,
-    #[arg(hide = true)]
-    services: Vec<String>,
+    #[command(flatten)]
+    volumes: VolumeArgs,
+    #[command(flatten)]
+    project: ProjectArgs,
+}
+
+#[derive(Debug, clap::Args)]
+struct RollbackArgs {
+    /// Give these services their older image, although they have a writable volume
+    #[arg(long, value_name = "SERVICE", value_delimiter = ',')]
+    downgrade: Vec<String>,
     #[command(flatten)]
     volumes: VolumeArgs,
     #[command(flatten)]
@@ -92,12 +106,8 @@ struct ForwardedArgs {
 }
 
 impl ForwardedArgs {
-    fn forward(&self, command: &str, project: ProjectArgs) -> Outcome {
-        deploy::forward(
-            &project.followed_by(ProjectArgs::default()),
-            command,
-            &self.arguments,
-        )
+    async fn forward(&self, command: &str, project: ProjectArgs) -> Outcome {
+        deploy::forward(&project.selection(), command, &self.arguments).await
     }
 }
 
@@ -123,9 +133,15 @@ struct SetupArgs {
 
 #[derive(Debug, clap::Args)]
 struct VolumeArgs {
-    /// Let these services move or get a replica, although their volumes don't follow
+    /// Let these services start without the data that they had, as after a move
     #[arg(long, value_name = "SERVICE", value_delimiter = ',')]
     new_volumes: Vec<String>,
+}
+
+impl VolumeArgs {
+    fn services(&self) -> Services {
+        self.new_volumes.iter().cloned().collect()
+    }
 }
 
 impl SetupArgs {
@@ -133,7 +149,7 @@ impl SetupArgs {
         SetupRequest {
             choice: self.choice(),
             host: self.host.clone(),
-            new_volumes: self.volumes.new_volumes.iter().cloned().collect(),
+            new_volumes: self.volumes.services(),
         }
     }
 
@@ -169,6 +185,10 @@ struct ProjectArgs {
 }
 
 impl ProjectArgs {
+    fn selection(self) -> ProjectSelection {
+        self.followed_by(Self::default())
+    }
+
     fn followed_by(self, after: Self) -> ProjectSelection {
         ProjectSelection {
             files: [self.file, after.file].concat(),
@@ -184,31 +204,30 @@ impl ProjectArgs {
 pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
     match args.action {
         Action::Up(after) => {
-            if !after.services.is_empty() {
-                return Err(crate::usage::error(
-                    "'weave compose up' takes no services: it deploys the whole project, and recreates only what has changed",
-                ));
-            }
-
-            let new_volumes = after.volumes.new_volumes.into_iter().collect();
-            deploy::up(
-                &args.project.followed_by(after.project),
-                &new_volumes,
-                after.dry_run,
-            )?;
+            let request = deploy::UpRequest {
+                services: after.services,
+                new_volumes: after.volumes.services(),
+                rebuilds: after.build,
+                is_dry_run: after.dry_run,
+            };
+            deploy::up(&args.project.followed_by(after.project), &request).await?;
         }
-        Action::Down(after) => after.forward("down", args.project)?,
-        Action::Ps(after) => after.forward("ps", args.project)?,
-        Action::Logs(after) => after.forward("logs", args.project)?,
-        Action::Restart(after) => after.forward("restart", args.project)?,
-        Action::Stop(after) => after.forward("stop", args.project)?,
-        Action::Pull(after) => after.forward("pull", args.project)?,
-        Action::Exec(after) => after.forward("exec", args.project)?,
-        Action::Run(after) => after.forward("run", args.project)?,
-        Action::Agent { project, arguments } if arguments.is_empty() => {
-            deploy::serve(&project, env).await?
+        Action::Rollback(after) => {
+            let downgraded = after.downgrade.into_iter().collect();
+            let selection = args.project.followed_by(after.project);
+            deploy::rollback(&selection, &after.volumes.services(), &downgraded).await?;
         }
-        Action::Agent { project, arguments } => deploy::run_compose(&project, &arguments).await?,
+        Action::Down(after) => after.forward("down", args.project).await?,
+        Action::Ps(after) => after.forward("ps", args.project).await?,
+        Action::Logs(after) => after.forward("logs", args.project).await?,
+        Action::Restart(after) => after.forward("restart", args.project).await?,
+        Action::Stop(after) => after.forward("stop", args.project).await?,
+        Action::Exec(after) => after.forward("exec", args.project).await?,
+        Action::Pull(after) => deploy::pull(&args.project.selection(), &after.arguments).await?,
+        Action::Run(after) => deploy::run(&args.project.selection(), &after.arguments).await?,
+        Action::Serve { project, command } => {
+            deploy::serve(&project, command.as_deref(), env).await?
+        }
         Action::Setup(after) => {
             let request = after.request();
             let done = setup(&args.project.followed_by(after.project), request, env).await?;

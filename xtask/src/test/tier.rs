@@ -67,6 +67,10 @@ const DECLARATIONS: &[(&str, Tier)] = &[
     ("sim_containers", Tier::Gate),
     ("container-start", Tier::Gate),
     ("kubernetes::policy::policies_apply_to_pods_and_services", Tier::Gate),
+    // A deployment, with plain Compose as the judge.
+    ("networks::deploy::judge::a_project_runs_as_with_compose_through_its_edits", Tier::Gate),
+    // The nightly tier makes five of these releases.
+    ("networks::deploy::releases::twenty_releases_that_start_first_lose_no_request", Tier::Release),
     // The nightly tier makes this comparison on a cluster that began as Weave Net.
     ("networks::oracle::a_new_cluster_behaves_as_one_engine", Tier::Release),
     // Each of these deployments takes a quarter of a minute.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use serde_json::Value;
 use weave_api_types::Report;
 use weave_api_types::network::NetworkState;
 use weave_api_types::v1::networks::ReleaseNetwork;
@@ -65,6 +66,13 @@ pub(crate) async fn describe_host(report: &Report) -> Result<HostNetworking, Fai
     })
 }
 
+/// A network that exists in the cluster and in Docker.
+pub(crate) struct ReadyNetwork {
+    /// Body of the request that creates it in Docker.
+    pub request: Value,
+    pub warning: Option<String>,
+}
+
 impl NetworkPlan {
     /// Removes the networks that the project no longer uses on this host, or whose settings have
     /// changed. `previous` are the networks that it has used so far.
@@ -81,18 +89,18 @@ impl NetworkPlan {
         Ok(())
     }
 
-    /// Finds or creates a network in the cluster, and then in Docker. Returns a warning if the
-    /// project asks for IPv6 and the network has none.
+    /// Finds or creates a network in the cluster, and then in Docker.
     pub async fn create(
         &self,
         planned: &PlannedNetwork,
         project: &Project,
         host: &HostNetworking,
         env: &Env,
-    ) -> Result<Option<String>, Failure> {
+    ) -> Result<ReadyNetwork, Failure> {
         let name = &planned.name;
 
         let created = env.client().send(&planned.request).await?;
+        let request = planned.docker_request(project, &created, host);
         let existing = host
             .docker_networks
             .get(name)
@@ -111,12 +119,13 @@ impl NetworkPlan {
                  'docker network rm {name}', and repeat this command."
             )),
             (_, Some(_)) => Ok(()),
-            (_, None) => {
-                engine::create_network(&planned.docker_request(project, &created, host)).await
-            }
+            (_, None) => engine::create_network(&request).await,
         };
 
-        result.map(|()| planned.warning_about(&created))
+        result.map(|()| ReadyNetwork {
+            request,
+            warning: planned.warning_about(&created),
+        })
     }
 }
 

@@ -5,8 +5,8 @@
 //! project. The project only gets a reference to it, which is the same on all hosts, so the
 //! directory can be copied and committed.
 //!
-//! [`deploy`] works on all hosts from one machine. It connects over SSH, copies the project, and
-//! has each host run [`setup`] and stock Compose.
+//! [`deploy`] works on all hosts from one machine. Compose resolves the project there, and each
+//! host gets only its own share of the result.
 #![forbid(unsafe_code)]
 
 #[macro_use]

@@ -63,8 +63,8 @@ pub(crate) struct DockerNetwork {
     pub project: String,
     /// Value of [`SETTINGS_LABEL`]; empty if there is none.
     pub settings: String,
-    /// Whether any container refers to it, running or not.
-    pub has_containers: bool,
+    /// IDs of the containers that refer to it, running or not.
+    pub containers: BTreeSet<String>,
 }
 
 /// Network of the project that moves to weave.
@@ -114,16 +114,12 @@ impl NetworkPlan {
             let mut services = here.iter().filter_map(|name| project.services.get(name));
             let is_used = services.any(|service| service.networks.contains_key(key));
 
-            let mut drivers = [network.driver.as_str(), network.ipam.driver.as_str()].into_iter();
-            let foreign =
-                drivers.find(|driver| *driver != host.driver && !REPLACED_DRIVERS.contains(driver));
-
             if network.external {
                 if is_used {
                     let has_static_addresses = !project.static_addresses(key).is_empty();
                     plan.add_external(&network.name, has_static_addresses, host);
                 }
-            } else if let Some(driver) = foreign {
+            } else if let Some(driver) = foreign_driver(network, &host.driver) {
                 plan.leave(key, driver);
             } else if let Err(reason) = plan.add(project, key, is_used, host) {
                 let text = format!(
@@ -166,7 +162,7 @@ impl NetworkPlan {
             // with another project.
             let is_private = name.starts_with(&format!("{}_", project.name));
 
-            if is_ours && is_private && !is_needed && !existing.has_containers {
+            if is_ours && is_private && !is_needed && existing.containers.is_empty() {
                 self.outdated.push(name.clone());
             }
         }
@@ -327,7 +323,7 @@ impl PlannedNetwork {
             );
         }
 
-        if existing.has_containers {
+        if !existing.containers.is_empty() {
             bail!(
                 "it has to be created anew, and still has containers. Run 'docker compose -p {project} down' on each host, or \
                  'weave compose down' once. That keeps named volumes. Then repeat this command."
@@ -419,6 +415,13 @@ impl PlannedNetwork {
             )
         })
     }
+}
+
+/// Returns the driver that keeps a network off weave, if it has one. `own` is weave's IPAM driver.
+pub(crate) fn foreign_driver<'a>(network: &'a Network, own: &str) -> Option<&'a str> {
+    let mut drivers = [network.driver.as_str(), network.ipam.driver.as_str()].into_iter();
+
+    drivers.find(|driver| *driver != own && !REPLACED_DRIVERS.contains(driver))
 }
 
 /// Refuses the settings that a network on weave can't have.

@@ -29,7 +29,7 @@ pub(crate) struct Compose {
     subcommand: Option<&'static str>,
     pub selection: ProjectSelection,
     /// Variables that replace those of this process.
-    pub environment: Vec<(&'static str, OsString)>,
+    pub environment: Vec<(String, OsString)>,
 }
 
 /// What a successful command has printed.

@@ -25,33 +25,30 @@ pub(crate) struct Project {
     /// Networks that services use, by their keys in the file.
     pub networks: BTreeMap<String, Network>,
     pub volumes: BTreeMap<String, Option<Volume>>,
-    secrets: BTreeMap<String, MountedFile>,
-    configs: BTreeMap<String, MountedFile>,
     /// The whole output of `config`.
     #[serde(skip)]
     pub document: Value,
 }
 
-/// Entry of `secrets` or `configs`, at the top of the file or in a service.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct MountedFile {
-    /// Path on the host. Only set in top-level entries.
-    file: Option<String>,
-    /// In a service's entry, the key of the top-level entry that it refers to.
-    source: String,
-}
-
-/// A file or directory of the host that is mounted into a service.
-pub(crate) struct MountedPath<'a> {
-    pub path: &'a str,
-    pub is_writable: bool,
-}
-
-#[derive(Debug, Default, Deserialize)]
+/// Entry of `depends_on`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Dependency {
-    condition: String,
+    pub condition: StartCondition,
+    /// Whether the dependent service restarts when its dependency is replaced.
+    pub restart: bool,
+}
+
+/// State that a dependency must reach before the dependent service starts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum StartCondition {
+    #[default]
+    #[serde(rename = "service_started")]
+    Started,
+    #[serde(rename = "service_healthy")]
+    Healthy,
+    #[serde(rename = "service_completed_successfully")]
+    Completed,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -63,7 +60,7 @@ pub(crate) struct Volume {
 
 impl Volume {
     /// Returns whether the volume is network storage, so that all hosts see the same data.
-    fn is_shared_storage(&self) -> bool {
+    pub fn is_shared_storage(&self) -> bool {
         let file_system = self.driver_opts.get("type").map_or("", String::as_str);
         !matches!(self.driver.as_str(), "" | "local")
             || ["nfs", "nfs4", "cifs", "ceph"].contains(&file_system)
@@ -78,8 +75,6 @@ pub(crate) struct Service {
     pub container_name: String,
     pub hostname: String,
     pub depends_on: BTreeMap<String, Dependency>,
-    secrets: Vec<MountedFile>,
-    configs: Vec<MountedFile>,
     pub labels: BTreeMap<String, String>,
     pub profiles: BTreeSet<String>,
     pub scale: Option<u64>,
@@ -106,13 +101,6 @@ impl Service {
         let has_profile = enabled.any(|profile| profile == "*" || self.profiles.contains(profile));
 
         self.replicas() > 0 && (self.profiles.is_empty() || has_profile)
-    }
-
-    pub fn has_static_address(&self) -> bool {
-        self.networks
-            .values()
-            .flatten()
-            .any(|network| !network.ipv4_address.is_empty())
     }
 
     /// Returns whether the user has declared that the service needs none of the data in its
@@ -214,6 +202,11 @@ pub(crate) fn unescape(text: &str) -> String {
     text.replace("$$", "$")
 }
 
+/// Returns the string of a model that stands for a text.
+pub(crate) fn escape(text: &str) -> String {
+    text.replace('$', "$$")
+}
+
 impl Project {
     /// Parses the output of `config`, and adds what Compose leaves implicit.
     pub fn parse(text: &str) -> Result<Self, Failure> {
@@ -290,37 +283,7 @@ impl Project {
             .values()
             .filter_map(|service| service.depends_on.get(name));
 
-        dependencies.any(|dependency| dependency.condition == "service_completed_successfully")
-    }
-
-    /// Returns the sources of a service's bind mounts, secrets and configs.
-    pub fn mounted_paths(&self, name: &str) -> impl Iterator<Item = MountedPath<'_>> {
-        let mut paths = Vec::new();
-        let Some(service) = self.services.get(name) else {
-            return paths.into_iter();
-        };
-
-        for mount in &service.volumes {
-            if let Some(path) = mount.source().filter(|source| source.starts_with('/')) {
-                let is_writable = mount.is_writable();
-                paths.push(MountedPath { path, is_writable });
-            }
-        }
-
-        for (used, defined) in [
-            (&service.secrets, &self.secrets),
-            (&service.configs, &self.configs),
-        ] {
-            let files = used
-                .iter()
-                .filter_map(|entry| defined.get(&entry.source)?.file.as_deref());
-            paths.extend(files.map(|path| MountedPath {
-                path,
-                is_writable: false,
-            }));
-        }
-
-        paths.into_iter()
+        dependencies.any(|dependency| dependency.condition == StartCondition::Completed)
     }
 
     /// Returns the names by which the services can be looked up.

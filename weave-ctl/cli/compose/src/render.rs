@@ -235,6 +235,18 @@ impl ServicesSection<'_> {
 /// Returns a line that repeats `links` as `external_links`. Compose passes `links` to Docker only
 /// if the target runs on this host, but always passes `external_links`.
 fn links(service: &Service) -> Option<String> {
+    let links = external_links(service);
+
+    (!links.is_empty()).then(|| format!("external_links: {}", json!(links)))
+}
+
+/// Returns the entries that `external_links` needs to stand for a service's `links`.
+pub(crate) fn external_links(service: &Service) -> BTreeSet<String> {
+    // On its default bridge, Docker only accepts links to existing containers.
+    if !service.network_mode.is_empty() {
+        return BTreeSet::new();
+    }
+
     let mut links: BTreeSet<_> = service.links.iter().cloned().collect();
     let targets = service
         .links
@@ -243,10 +255,7 @@ fn links(service: &Service) -> Option<String> {
     links.extend(targets.map(service_link));
     links.retain(|link| !service.external_links.contains(link));
 
-    // Skip services with a `network_mode`: on its default bridge, Docker only accepts links to
-    // existing containers.
-    (!links.is_empty() && service.network_mode.is_empty())
-        .then(|| format!("external_links: {}", json!(links)))
+    links
 }
 
 /// Returns a file that removes `env_file` from these services.

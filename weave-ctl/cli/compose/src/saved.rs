@@ -127,9 +127,12 @@ pub(crate) fn read_record<T: DeserializeOwned>(
     project: &str,
     name: &str,
 ) -> Result<Option<T>, Failure> {
-    let path = directory_of(project)?.join(name);
+    read_json(&directory_of(project)?.join(name))
+}
 
-    read_json_if_present(&path).map_err(|error| {
+/// Reads a file of weave's; `None` if it is missing.
+pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Failure> {
+    read_json_if_present(path).map_err(|error| {
         failure!(
             "Cannot read {}: {error}.\nYou must be root or in the group {GROUP}. If the file is damaged, delete it.",
             path.display()
@@ -142,8 +145,10 @@ fn write_file(path: &Path, text: &str) -> Outcome {
 }
 
 /// Writes a file that only Docker's group may read.
-pub(crate) fn write_private_file(path: &Path, text: &str) -> Outcome {
-    replace_durably(path, text.as_bytes(), PRIVATE_FILE_MODE).map_err(cannot_change(path))
+pub(crate) fn write_private_json(path: &Path, value: &impl Serialize) -> Outcome {
+    let text = serde_json::to_vec(value).map_err(Failure::error)?;
+
+    replace_durably(path, &text, PRIVATE_FILE_MODE).map_err(cannot_change(path))
 }
 
 pub(crate) fn directory_of(project: &str) -> Result<PathBuf, Failure> {
@@ -160,7 +165,8 @@ pub(crate) fn create_directory(project: &str) -> Result<PathBuf, Failure> {
     let directory = directory_of(project)?;
     let root = placement::root();
 
-    let created = create_shared(&root).and_then(|()| create_shared(&directory));
+    let created = create_shared(&root, DIRECTORY_MODE)
+        .and_then(|()| create_shared(&directory, DIRECTORY_MODE));
     created.map_err(|error| {
         failure!(
             "Cannot create {}: {error}. Join the group {GROUP}, and run this once as root:\n  install -d -m {DIRECTORY_MODE:o} -g {GROUP} {}",
@@ -172,7 +178,8 @@ pub(crate) fn create_directory(project: &str) -> Result<PathBuf, Failure> {
     Ok(directory)
 }
 
-fn create_shared(directory: &Path) -> io::Result<()> {
+/// Creates a directory that belongs to Docker's group, unless it exists.
+pub(crate) fn create_shared(directory: &Path, mode: u32) -> io::Result<()> {
     match fs::create_dir(directory) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(()),
         result => result?,
@@ -183,5 +190,5 @@ fn create_shared(directory: &Path) -> io::Result<()> {
         let _ = chown(directory, None, Some(group.gid.as_raw()));
     }
 
-    fs::set_permissions(directory, Permissions::from_mode(DIRECTORY_MODE))
+    fs::set_permissions(directory, Permissions::from_mode(mode))
 }

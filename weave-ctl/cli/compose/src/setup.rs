@@ -151,6 +151,7 @@ impl ProjectInspection {
                 directory,
                 allowed: &project.service_names() - &placement.excluded,
                 names: project.dns_names(),
+                network_requests: Vec::new(),
             },
             choice,
             host: line,
@@ -209,7 +210,7 @@ impl ProjectInspection {
     }
 
     /// Replaces the networks, and writes the files.
-    async fn apply(self, env: &Env) -> Result<SetupSummary, Failure> {
+    async fn apply(mut self, env: &Env) -> Result<SetupSummary, Failure> {
         let name = &self.project.name;
         let host_file = saved::create_directory(name)?.join(HOST_FILE);
         self.files.check_writable()?;
@@ -231,11 +232,12 @@ impl ProjectInspection {
             .remove_outdated(&self.previous_networks, env)
             .await?;
         for network in self.networks.used() {
-            warnings.extend(
-                self.networks
-                    .create(network, &self.project, &self.host, env)
-                    .await?,
-            );
+            let ready = self
+                .networks
+                .create(network, &self.project, &self.host, env)
+                .await?;
+            warnings.extend(ready.warning);
+            self.record.placement.network_requests.push(ready.request);
         }
 
         self.record.write(name, &self.host_file())?;
@@ -419,7 +421,8 @@ async fn services_with_image_volumes(project: &Project) -> Result<Services, Fail
     let mut found = Services::new();
 
     for (name, service) in &project.services {
-        let mut declared = engine::declared_volumes(&service.image).await?;
+        let image = engine::image(&service.image).await?;
+        let mut declared = image.map(|image| image.volumes).unwrap_or_default();
         declared.retain(|path| service.volumes.iter().all(|mount| mount.target() != path));
 
         if !declared.is_empty() && !service.ignores_volumes() {
@@ -610,7 +613,10 @@ async fn remove_networks_of(project: &str) -> Result<Vec<String>, Failure> {
     let mut removed = Vec::new();
     for (name, network) in engine::networks(&[]).await? {
         // Keep networks that still have containers, as another project may be sharing them.
-        if network.project == project && !network.settings.is_empty() && !network.has_containers {
+        if network.project == project
+            && !network.settings.is_empty()
+            && network.containers.is_empty()
+        {
             engine::remove_network(&name).await?;
             removed.push(format!("the network {name}"));
         }

@@ -27,7 +27,7 @@ fn bridge(name: &str, is_on_weave: bool) -> (String, DockerNetwork) {
         is_on_weave,
         subnet: "172.25.0.0/24".parse().ok(),
         project: project.to_owned(),
-        has_containers: name == "shop_old",
+        containers: (name == "shop_old").then(String::new).into_iter().collect(),
         ..DockerNetwork::default()
     };
 

@@ -28,7 +28,7 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, PolicyError> {
         // Otherwise a namespace `y` or a label `on` would be a boolean.
         strict_booleans: true,
         with_snippet: false,
-        budget: serde_saphyr::budget! { max_documents: 20_000, max_nodes: 1_000_000, max_events: 2_000_000 },
+        budget: serde_saphyr::budget! { max_documents: 20_000, max_nodes: 1_000_000, max_events: 2_000_000, enforce_alias_anchor_ratio: false },
     };
     let roots: Vec<Spanned<YamlNode>> = serde_saphyr::from_str_multiple_with_options(text, options)
         .map_err(|error| {

@@ -70,7 +70,8 @@ fn directory_of(path: &Path) -> &Path {
 /// # Errors
 /// Fails if the file cannot be written; the old file then remains.
 pub fn replace_durably(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    let new = path.with_extension("new");
+    // No file of anybody else has this name.
+    let new = path.with_added_extension("weave-new");
     // Don't reuse a leftover file, which may have wider permissions.
     let _ = fs::remove_file(&new);
 

@@ -17,12 +17,13 @@ use super::lookup;
 use crate::EngineUrl;
 
 /// Events to follow.
-const ACTIONS: [&str; 11] = [
+const ACTIONS: [&str; 12] = [
     "create",
     "start",
     "die",
     "destroy",
     "rename",
+    "prune",
     "connect",
     "disconnect",
     "health_status",
@@ -54,6 +55,8 @@ pub enum EngineEvent {
     NetworkCreated,
     /// A network was removed, to which stopped containers may still refer.
     NetworkRemoved,
+    /// All networks without a container were removed.
+    NetworksPruned,
     /// The connection has ended. The next event is the list of the running containers.
     Disconnected,
 }
@@ -240,6 +243,7 @@ fn convert(event: RawEvent) -> Option<EngineEvent> {
         ("network", "connect" | "disconnect") => ContainerChange::StatusChanged,
         ("network", "create") => return Some(EngineEvent::NetworkCreated),
         ("network", "destroy") => return Some(EngineEvent::NetworkRemoved),
+        ("network", "prune") => return Some(EngineEvent::NetworksPruned),
         _ => return None,
     };
 

@@ -7,9 +7,12 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use hyper::Method;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-use crate::DockerContainer;
+use crate::http::percent_encode;
+use crate::{DockerContainer, DockerError, EngineUrl, client};
 
 /// Labels that Compose gives to containers. The first is also on its networks and volumes.
 pub const PROJECT_LABEL: &str = "com.docker.compose.project";
@@ -36,6 +39,8 @@ pub struct SavedPlacement {
     pub allowed: BTreeSet<String>,
     /// Names and aliases of all services, wherever they run.
     pub names: Vec<String>,
+    /// Bodies of the requests that have created the project's networks in Docker.
+    pub network_requests: Vec<Value>,
 }
 
 /// Returns the directory that has one directory for each project.
@@ -70,6 +75,31 @@ impl SavedPlacement {
     /// Returns the placement of a container's project.
     pub(crate) fn of(container: &DockerContainer) -> Option<Self> {
         Self::read(container.labels.get(PROJECT_LABEL)?)
+    }
+}
+
+/// Creates the networks of all projects that `docker network prune` has removed. Compose would
+/// replace them with local bridges, on which weave cannot refuse the services of other hosts.
+pub(crate) async fn restore_networks(engine: EngineUrl) {
+    let projects = std::fs::read_dir(root()).into_iter().flatten().flatten();
+    let placements = projects.filter_map(|entry| SavedPlacement::read(entry.file_name().to_str()?));
+    let requests: Vec<Value> = placements
+        .flat_map(|placement| placement.network_requests)
+        .collect();
+
+    for request in requests {
+        let name = request["Name"].as_str().unwrap_or_default();
+        let path = format!("/networks/{}", percent_encode(name, b""));
+
+        let restored = match client::get::<Value>(&engine, &path).await {
+            Err(DockerError::NotFound(_)) => {
+                client::send(&engine, Method::POST, "/networks/create", Some(&request)).await
+            }
+            found => found.map(drop),
+        };
+        if let Err(error) = restored {
+            tracing::warn!(%error, network = name, "cannot restore the network of a Compose project");
+        }
     }
 }
 

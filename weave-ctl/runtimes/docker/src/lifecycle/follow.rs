@@ -14,7 +14,7 @@ use weave_types::owner::OwnerId;
 use super::{DockerHost, LifecycleHandle};
 use crate::events::{self, EngineEvent};
 use crate::plugin::network::{self, WeaveNetworkKeeper, WeaveNetworkProblem};
-use crate::{DockerError, EngineUrl, availability};
+use crate::{DockerError, EngineUrl, availability, placement};
 
 /// Pause between checks whether the engine answers, and has the network `weave`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
@@ -72,6 +72,9 @@ impl EngineFollower {
             EngineEvent::NetworkRemoved => {
                 self.host.networks.list_changed.notify_one();
                 self.check_now.notify_one();
+            }
+            EngineEvent::NetworksPruned => {
+                tokio::spawn(placement::restore_networks(self.docker.clone()));
             }
             EngineEvent::Disconnected => {
                 availability::set_serving(false);

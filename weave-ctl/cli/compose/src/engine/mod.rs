@@ -1,78 +1,27 @@
-//! Asks this host's Docker engine about networks, volumes and containers.
+//! Asks this host's Docker engine about networks, volumes, containers and images.
 //!
 //! The functions here call Docker's HTTP API and reduce its JSON to the few fields that weave
-//! needs: `DockerNetwork` for a network, and `ServiceContainer` for a container of a Compose
-//! service.
+//! needs.
+
+mod containers;
+mod images;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
 
-use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::process::Command;
 use weave_docker::DockerError;
 use weave_docker::http::percent_encode;
-use weave_docker::placement::{ONE_OFF_LABEL, PROJECT_LABEL, SERVICE_LABEL};
+use weave_docker::placement::PROJECT_LABEL;
 use weave_docker::plugin::listing::is_automatic;
 
+pub(crate) use self::containers::{ContainerState, ServiceContainer, containers, containers_of};
+pub(crate) use self::images::{Image, architecture, image, tags};
 use crate::networks::{DockerNetwork, OWNER_LABEL, SETTINGS_LABEL};
 use crate::{Failure, Outcome, program};
-
-/// Container of a Compose service.
-#[derive(Clone, Debug)]
-pub(crate) struct ServiceContainer {
-    pub id: String,
-    pub name: String,
-    pub service: String,
-    pub state: ContainerState,
-    /// Time since the latest start, in seconds.
-    pub uptime: f64,
-    /// Number of times that Docker has restarted the container under its restart policy.
-    pub restarts: u64,
-    /// IPv4 addresses.
-    pub addresses: Vec<String>,
-}
-
-/// State of a container, in the detail that a deployment needs to wait for it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ContainerState {
-    /// Created or paused.
-    Idle,
-    /// Running, without a health check.
-    Running,
-    /// Running, with a health check that has not passed yet.
-    Starting,
-    Healthy,
-    Unhealthy,
-    /// Ended, and about to be started again by its restart policy.
-    Restarting,
-    /// Ended with this status.
-    Exited(i64),
-}
-
-impl ContainerState {
-    /// Reads the field `State` of an inspection.
-    fn of(state: &Value) -> Self {
-        match (state["Status"].as_str(), state["Health"]["Status"].as_str()) {
-            (Some("running"), Some("starting")) => Self::Starting,
-            (Some("running"), Some("healthy")) => Self::Healthy,
-            (Some("running"), Some("unhealthy")) => Self::Unhealthy,
-            (Some("running"), _) => Self::Running,
-            (Some("restarting"), _) => Self::Restarting,
-            (Some("exited" | "dead"), _) => Self::Exited(state["ExitCode"].as_i64().unwrap_or(-1)),
-            _ => Self::Idle,
-        }
-    }
-
-    pub fn is_running(self) -> bool {
-        matches!(
-            self,
-            Self::Running | Self::Starting | Self::Healthy | Self::Unhealthy
-        )
-    }
-}
 
 fn unanswered(error: &DockerError) -> Failure {
     failure!(
@@ -86,11 +35,24 @@ async fn get<T: DeserializeOwned>(path: &str) -> Result<T, Failure> {
         .map_err(|error| unanswered(&error))
 }
 
+/// Like [`get`], but returns `None` if the engine has no such object.
+async fn find<T: DeserializeOwned>(path: &str) -> Result<Option<T>, Failure> {
+    match weave_docker::get_from_default_host(path).await {
+        Ok(found) => Ok(Some(found)),
+        Err(DockerError::NotFound(_)) => Ok(None),
+        Err(error) => Err(unanswered(&error)),
+    }
+}
+
+/// Returns the URL of the engine that weave serves.
+pub(crate) fn url() -> String {
+    std::env::var("DOCKER_HOST").unwrap_or_else(|_| "unix:///var/run/docker.sock".to_owned())
+}
+
 /// Returns false if Docker is stopped or uninstalled. An engine that hangs or refuses this user
 /// counts as listening.
 pub(crate) fn is_listening() -> bool {
-    let host =
-        std::env::var("DOCKER_HOST").unwrap_or_else(|_| "unix:///var/run/docker.sock".to_owned());
+    let host = url();
     let Some(path) = host.strip_prefix("unix://") else {
         return true;
     };
@@ -153,10 +115,17 @@ pub(crate) async fn networks(
     let containers: Vec<Value> = get("/containers/json?all=true").await?;
     let info: Value = get("/info").await?;
 
-    let endpoints = containers
-        .iter()
-        .filter_map(|container| container["NetworkSettings"]["Networks"].as_object());
-    let used: BTreeSet<&String> = endpoints.flat_map(|by_name| by_name.keys()).collect();
+    let mut users = BTreeMap::<&String, BTreeSet<String>>::new();
+    for container in &containers {
+        let endpoints = container["NetworkSettings"]["Networks"].as_object();
+
+        for (network, _) in endpoints.into_iter().flatten() {
+            users
+                .entry(network)
+                .or_default()
+                .insert(text(&container["Id"]));
+        }
+    }
 
     let mut networks = BTreeMap::new();
     for network in &listed {
@@ -179,7 +148,7 @@ pub(crate) async fn networks(
                     .unwrap_or(&network["Labels"][PROJECT_LABEL]),
             ),
             settings: text(&network["Labels"][SETTINGS_LABEL]),
-            has_containers: used.contains(&name),
+            containers: users.remove(&name).unwrap_or_default(),
         };
         networks.insert(name, described);
     }
@@ -216,69 +185,9 @@ pub(crate) async fn volumes(project: &str) -> Result<BTreeSet<String>, Failure> 
         .collect())
 }
 
-/// Returns the containers of a project, except the one-off containers of `docker compose run`.
-pub(crate) async fn containers(project: &str) -> Result<Vec<ServiceContainer>, Failure> {
-    let listed: Vec<Value> = get(&format!("/containers/json?all=true&{}", filter(project))).await?;
-    let mut containers = Vec::new();
+/// Returns whether the engine has a volume of this name, whoever has created it.
+pub(crate) async fn has_volume(name: &str) -> Result<bool, Failure> {
+    let found: Option<Value> = find(&format!("/volumes/{}", percent_encode(name, b"-._"))).await?;
 
-    // The project label is not enough, because any container inherits it from an image that Compose
-    // has built. Only containers that Compose created also have the one-off label.
-    for summary in listed
-        .iter()
-        .filter(|summary| summary["Labels"][ONE_OFF_LABEL] == "False")
-    {
-        let path = format!("/containers/{}/json", text(&summary["Id"]));
-
-        match weave_docker::get_from_default_host(&path).await {
-            Ok(details) => containers.push(describe(&details)),
-            Err(DockerError::NotFound(_)) => {}
-            Err(error) => return Err(unanswered(&error)),
-        }
-    }
-
-    Ok(containers)
-}
-
-fn describe(details: &Value) -> ServiceContainer {
-    let started = text(&details["State"]["StartedAt"]).parse::<Timestamp>();
-    let endpoints = details["NetworkSettings"]["Networks"]
-        .as_object()
-        .into_iter()
-        .flatten();
-
-    ServiceContainer {
-        id: text(&details["Id"]),
-        name: text(&details["Name"]).trim_start_matches('/').to_owned(),
-        service: text(&details["Config"]["Labels"][SERVICE_LABEL]),
-        state: ContainerState::of(&details["State"]),
-        uptime: started.map_or(0.0, |started| {
-            Timestamp::now().duration_since(started).as_secs_f64()
-        }),
-        restarts: details["RestartCount"].as_u64().unwrap_or_default(),
-        addresses: endpoints
-            .map(|(_, endpoint)| text(&endpoint["IPAddress"]))
-            .filter(|address| !address.is_empty())
-            .collect(),
-    }
-}
-
-/// Returns the paths at which an image declares volumes, or none if the image is not on this host.
-pub(crate) async fn declared_volumes(image: &str) -> Result<BTreeSet<String>, Failure> {
-    if image.is_empty() {
-        return Ok(BTreeSet::new());
-    }
-
-    let path = format!("/images/{}/json", percent_encode(image, b"-._/:@"));
-    let described: Value = match weave_docker::get_from_default_host(&path).await {
-        Ok(described) => described,
-        Err(DockerError::NotFound(_)) => Value::Null,
-        Err(error) => return Err(unanswered(&error)),
-    };
-
-    let volumes = described["Config"]["Volumes"]
-        .as_object()
-        .into_iter()
-        .flatten();
-
-    Ok(volumes.map(|(path, _)| path.clone()).collect())
+    Ok(found.is_some())
 }

@@ -1,0 +1,70 @@
+//! What travels of the project's files, and what stays as it is on a server.
+
+use super::story;
+
+#[test]
+#[ignore = "needs root, Compose 2"]
+fn mounted_files_arrive_as_they_are_and_what_containers_write_stays() {
+    story(
+        "deploy-files",
+        &[
+            r#"
+mkdir -p conf deploy/app/v1 deploy/code deploy/data; echo settings >conf/app.ini; cd deploy
+project <<'END'
+name: shop
+services:
+  web: {<<: *box, tty: true, command: sh /app/serve.sh, volumes: ['./app:/app:ro', '../conf:/conf:ro', '/etc/hostname:/host:ro']}
+  db: {<<: *box, volumes: ['./data:/data', './code:/code']}
+x-weave: {hosts: {h1: [web], h2: [db]}}
+END
+printf '%s\n' 'printf "\033[32mINFO\033[0m started\n"; exec sleep 1000' >app/serve.sh
+echo 1 | tee app/rules app/rules.new app/v1/page code/main code/old code/settings data/mine
+ln -s v1 app/current; ln -s missing app/broken; head -c 1M /dev/urandom >app/video
+echo data/ >.gitignore; (cd ..; commit)
+
+weave up; said 'start with an empty ./data' 'These stay here'
+is "$(within h1 web 'cat /conf/app.ini /app/current/page; readlink /app/broken')" 'settings 1 missing'
+is "$(within h2 db 'ls /data')" ''
+weave logs web; grep -x 'h1  web-1  | INFO started' "$OUT"
+"#,
+            r#"
+cd deploy; db=$(of h2 db); truncate -s 200M unused
+chmod +x app/serve.sh; echo 2 >app/rules
+SENT=$PWD/../../sent weave up; test $(wc -c <../../sent) -lt 20000
+is "$(within h1 web 'stat -c %a /app/serve.sh; cat /app/rules /app/rules.new') $(of h2 db)" "755 2 1 $db"
+
+within h2 db 'echo rows >/data/table; echo cache >/code/cache; echo hotfix >/code/settings; ln -s /tmp /code/planted'
+rm code/old; mkdir code/planted; echo 2 | tee code/main code/settings code/planted/file
+weave up; said 'keeps its own version of ./code/planted, ./code/planted/file, ./code/settings'
+is "$(within h2 db 'cat /data/table /code/cache /code/main /code/settings; ls /code')" 'rows cache 2 hotfix cache main planted settings'
+"#,
+            // `run` has the edits, and the services don't.
+            r#"
+cd deploy; web=$(of h1 web); echo 3 >app/rules
+is "$(weave-ctl compose run --rm -T web busybox cat /app/rules </dev/null)" 3
+is "$(within h1 web 'cat /app/rules') $(of h1 web)" "2 $web"
+weave run --rm web sh -c 'exit 7' || is $status 7
+"#,
+            r#"
+rm deploy/unused; commit
+git sparse-checkout set --no-cone '/*' '!/conf/'; (cd deploy; refused 'sparse checkout lacks' up)
+git sparse-checkout disable; git rm -rq conf; (cd deploy; refused 'had ../conf, which this machine lacks' up)
+
+git update-index --add --cacheinfo "160000,$(git rev-parse HEAD),conf"; mkdir conf
+cd deploy; refused 'lacks the submodule' up
+"#,
+            // Without Git, edits arrive until the server has changed a file that it was sent.
+            r#"
+mkdir -p ../wiki/code; cd ../wiki; export PROJECT=wiki
+printf 'services: {web: {<<: *box, volumes: ["./code:/code"]}}\nx-weave: {hosts: {h1: [web]}}\n' | project
+echo 1 | tee code/main code/table; weave up
+
+within h1 web 'echo >/code/cache'; echo 2 >code/main; weave up
+is "$(within h1 web 'cat /code/main')" 2
+
+within h1 web 'echo rows >/code/table'; echo 3 >code/main; weave up; said 'Nothing in ./code is updated'
+is "$(within h1 web 'cat /code/main /code/table')" '2 rows'
+"#,
+        ],
+    );
+}

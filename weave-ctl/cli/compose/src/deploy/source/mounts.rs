@@ -1,0 +1,193 @@
+//! Decides what travels of each path that a service mounts.
+//!
+//! A read-only path travels whole. Where a container can write, whatever Git ignores is taken for
+//! the data of a developer's own runs, and stays behind.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use super::Bundle;
+use super::contents::{Visit, cannot_read};
+use super::git::Listing;
+use crate::Failure;
+use crate::deploy::share::{MountedTree, in_project, path_references};
+use crate::deploy::tree::{resolve, spelled};
+use crate::project::Project;
+
+pub(super) struct MountReader<'a> {
+    directory: &'a Path,
+    /// Absolute paths that some service mounts writable.
+    writable: BTreeSet<PathBuf>,
+    known: BTreeMap<PathBuf, MountedTree>,
+    bundle: &'a mut Bundle,
+}
+
+impl<'a> MountReader<'a> {
+    pub fn new(
+        directory: &'a Path,
+        project: &Project,
+        bundle: &'a mut Bundle,
+    ) -> Result<Self, Failure> {
+        let mounts = project
+            .services
+            .values()
+            .flat_map(|service| &service.volumes);
+        let sources = mounts
+            .filter(|mount| mount.is_writable())
+            .filter_map(|mount| mount.source());
+        let relative: BTreeSet<PathBuf> = sources
+            .filter(|source| source.starts_with('.'))
+            .filter_map(in_project)
+            .collect();
+
+        // A server keeps each level above the project's directory apart.
+        for outer in relative.iter().filter(|path| path.ends_with("..")) {
+            if let Some(inner) = relative.iter().find(|path| depth(path) < depth(outer)) {
+                bail!(
+                    "Services write to both {} and {}, which lies in it. Run weave with '--project-directory {}', and adapt the paths.",
+                    spelled(outer),
+                    spelled(inner),
+                    outer.display()
+                );
+            }
+        }
+
+        Ok(Self {
+            directory,
+            writable: relative
+                .iter()
+                .map(|path| resolve(directory, path))
+                .collect(),
+            known: BTreeMap::new(),
+            bundle,
+        })
+    }
+
+    /// Reads all that a service's model mounts of the project.
+    pub fn read_all(&mut self, model: &Value) -> Result<BTreeMap<PathBuf, MountedTree>, Failure> {
+        let mut files = BTreeMap::new();
+
+        for reference in path_references(model) {
+            let Some(relative) = reference.in_project() else {
+                continue;
+            };
+
+            let mut mount = match self.known.get(&relative) {
+                Some(mount) => mount.clone(),
+                None => self.read(&relative)?,
+            };
+            self.known.insert(relative.clone(), mount.clone());
+
+            mount.is_file |= reference.is_file;
+            files.insert(relative, mount);
+        }
+
+        Ok(files)
+    }
+
+    fn read(&mut self, relative: &Path) -> Result<MountedTree, Failure> {
+        let root = resolve(self.directory, relative);
+        let listing = Listing::of(&root)?;
+        let mut mount = MountedTree {
+            is_live: true,
+            is_vetted: listing.is_some(),
+            ..MountedTree::default()
+        };
+
+        let metadata = match fs::metadata(&root) {
+            Ok(metadata) if metadata.is_file() || metadata.is_dir() => metadata,
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                return Err(cannot_read(&root)(error));
+            }
+            _ => return Ok(mount),
+        };
+        mount.is_file = metadata.is_file();
+        mount.is_live =
+            self.is_writable(&root) || self.writable.iter().any(|path| path.starts_with(&root));
+
+        // A secret beside writable code has to arrive, although Git ignores it.
+        let is_ignored = listing
+            .as_ref()
+            .is_some_and(|listing| !listing.covers(&root));
+        if mount.is_file && is_ignored && !self.writable.contains(&root) {
+            mount.is_live = false;
+        }
+
+        let is_data =
+            mount.is_live && self.is_writable(&root) && (is_ignored || is_unreadable(&root));
+        if is_data && (metadata.is_dir() || metadata.len() > 0) {
+            mount.empty_mode = metadata
+                .is_dir()
+                .then(|| metadata.permissions().mode() & 0o7777);
+            if !is_empty_directory(&root) {
+                self.bundle.withheld.insert(relative.to_owned());
+            }
+            return Ok(mount);
+        }
+
+        let mut withheld = Vec::new();
+        let writable = &self.writable;
+        let tree = self.bundle.contents.read_tree(&root, |entry| {
+            let path = root.join(entry);
+            let is_ignored = listing
+                .as_ref()
+                .is_some_and(|listing| !listing.covers(&path));
+            let is_writable = writable.iter().any(|outer| path.starts_with(outer));
+
+            if entry.ends_with(".git") {
+                Visit::Skip
+            } else if is_writable
+                && (is_ignored || is_unreadable(&path))
+                && !is_empty_directory(&path)
+            {
+                withheld.push(relative.join(entry));
+                Visit::Skip
+            } else {
+                Visit::Include
+            }
+        })?;
+        self.bundle.withheld.extend(withheld);
+
+        if !mount.is_live {
+            let files = tree.iter().filter(|(_, entry)| entry.file_hash().is_some());
+            let untracked = files.filter(|(entry, _)| match &listing {
+                Some(listing) => !listing.is_tracked(&resolve(&root, entry)),
+                None => mount.is_file,
+            });
+            self.bundle
+                .untracked
+                .extend(untracked.map(|(entry, _)| resolve(relative, entry)));
+        }
+
+        if mount.is_live && metadata.is_dir() && tree.len() == 1 {
+            mount.empty_mode = Some(metadata.permissions().mode() & 0o7777);
+        } else {
+            mount.tree = Some(self.bundle.contents.add_tree(&tree)?);
+        }
+        Ok(mount)
+    }
+
+    fn is_writable(&self, path: &Path) -> bool {
+        self.writable.iter().any(|outer| path.starts_with(outer))
+    }
+}
+
+/// Returns how many levels above the project's directory a relative path starts.
+fn depth(path: &Path) -> usize {
+    path.iter().take_while(|name| *name == "..").count()
+}
+
+fn is_empty_directory(path: &Path) -> bool {
+    path.read_dir()
+        .is_ok_and(|mut entries| entries.next().is_none())
+}
+
+/// What the user cannot read was written by a container.
+fn is_unreadable(path: &Path) -> bool {
+    nix::unistd::access(path, nix::unistd::AccessFlags::R_OK) == Err(nix::errno::Errno::EACCES)
+}

@@ -1,0 +1,169 @@
+//! Finds out which variables and env files a project uses, and which of them this machine has.
+//!
+//! A release records the names of those that it had, so that a machine without the secrets cannot
+//! deploy over it.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use super::{ProjectReader, Source};
+use crate::deploy::share::{entries, in_project, items};
+use crate::deploy::tree::{ContentHash, spelled};
+use crate::program::AS_JSON;
+use crate::{Failure, dotenv};
+
+/// Options of `config` for the project as it is written.
+const AS_WRITTEN: [&str; 3] = ["--no-interpolate", "--no-consistency", "--no-normalize"];
+/// Variables that say something about the deploying machine, and nothing about the project.
+const AMBIENT: [&str; 5] = ["COMPOSE_PROJECT_NAME", "HOME", "PATH", "PWD", "USER"];
+
+/// Names of variables, and paths of env files as a Compose file spells them.
+#[derive(Debug, Default)]
+pub(in crate::deploy) struct Settings {
+    /// Those that have a value, or exist.
+    pub present: BTreeSet<String>,
+    /// Those that the project uses, and that are not even empty.
+    pub absent: BTreeSet<String>,
+    /// Relative to the project's directory.
+    pub env_files: BTreeSet<PathBuf>,
+}
+
+impl Source {
+    pub async fn settings(&self) -> Result<Settings, Failure> {
+        let ProjectReader {
+            compose,
+            files,
+            paths,
+        } = &self.reader;
+
+        // Each query fails for some projects with some versions of Compose, and only the second
+        // shows variables that a service takes over by name.
+        let as_written = [&AS_JSON[..], &AS_WRITTEN].concat();
+        let (table, model) = tokio::join!(
+            compose.config(&files.sources, &[], &["--variables"]),
+            compose.config(&files.sources, &[], &as_written)
+        );
+        if let (Err(_), Err(failure)) = (&table, &model) {
+            bail!(
+                "Compose cannot list the project's variables. Upgrade it.\n{}",
+                failure.text
+            );
+        }
+
+        let model = model.map(|output| output.text).unwrap_or_default();
+        let document: Value = serde_json::from_str(&model).unwrap_or_default();
+
+        let table = table.map(|output| output.text).unwrap_or_default();
+        let mut names: BTreeSet<&str> = table
+            .lines()
+            .skip(1)
+            .filter_map(|row| row.split(' ').next())
+            .collect();
+        names.extend(interpolated(&model));
+        names.extend(taken_by_name(&document));
+        names.retain(|name| is_name(name) && !AMBIENT.contains(name));
+
+        let mut settings = Settings::default();
+        let values = compose
+            .variables(&files.sources, names.iter().copied())
+            .await?;
+        for name in names {
+            match values.get(name) {
+                None => settings.absent.insert(name.to_owned()),
+                Some(value) => !value.is_empty() && settings.present.insert(name.to_owned()),
+            };
+        }
+
+        let services = entries(&document["services"]);
+        for entry in services.flat_map(|(_, service)| items(&service["env_file"])) {
+            let path = entry
+                .as_str()
+                .or(entry["path"].as_str())
+                .unwrap_or_default();
+
+            if let Some(relative) =
+                in_project(&paths.as_spelled(path)).filter(|_| !path.contains('$'))
+            {
+                let exists = paths.directory.join(&relative).exists();
+                let set = if exists {
+                    &mut settings.present
+                } else {
+                    &mut settings.absent
+                };
+
+                set.insert(spelled(&relative));
+                settings.env_files.insert(relative);
+            }
+        }
+
+        Ok(settings)
+    }
+
+    /// Returns the files that `--env-file` names.
+    pub fn named_env_files(&self) -> &[PathBuf] {
+        &self.reader.compose.selection.env_files
+    }
+}
+
+fn is_name(text: &str) -> bool {
+    text.starts_with(|c: char| !c.is_ascii_digit()) && text.chars().all(is_part_of_name)
+}
+
+fn is_part_of_name(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_'
+}
+
+/// Returns the names in `$NAME` and `${NAME…}`.
+fn interpolated(text: &str) -> impl Iterator<Item = &str> {
+    let uses = text.split("$$").flat_map(|part| part.split('$').skip(1));
+
+    uses.filter_map(|rest| {
+        rest.trim_start_matches('{')
+            .split(|c| !is_part_of_name(c))
+            .next()
+    })
+}
+
+/// Returns the variables that a model passes on without writing `$`.
+fn taken_by_name(document: &Value) -> Vec<&str> {
+    let mut names = Vec::new();
+
+    for (_, service) in entries(&document["services"]) {
+        for list in [&service["environment"], &service["build"]["args"]] {
+            names.extend(items(list).filter_map(Value::as_str));
+            names.extend(
+                entries(list)
+                    .filter(|(_, value)| value.is_null())
+                    .map(|(name, _)| name.as_str()),
+            );
+        }
+    }
+
+    names
+}
+
+/// Hashes a file without the line that `weave compose setup` may have added. Returns `None` if
+/// nothing else is there.
+pub(in crate::deploy) fn private_hash(path: &Path) -> io::Result<Option<ContentHash>> {
+    let content = match fs::read(path) {
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::NotFound | ErrorKind::IsADirectory | ErrorKind::NotADirectory
+            ) =>
+        {
+            return Ok(None);
+        }
+        content => content?,
+    };
+
+    let content = match String::from_utf8(content) {
+        Ok(text) => dotenv::without_our_line(&text).into_bytes(),
+        Err(binary) => binary.into_bytes(),
+    };
+    Ok((!content.trim_ascii().is_empty()).then(|| ContentHash::of(&content)))
+}
