@@ -257,13 +257,7 @@ fn build() -> Result<PathBuf> {
 }
 
 fn compile() -> Result<PathBuf> {
-    // The path of this program is target/PROFILE/deps/TEST.
-    let current_exe = std::env::current_exe()?;
-    let target = current_exe
-        .ancestors()
-        .nth(3)
-        .context("the program is not in a target directory")?;
-    let directory = target.join("mesh-peer");
+    let directory = crate::lab::target_dir().join("mesh-peer");
     fs::create_dir_all(&directory)?;
 
     // Other tests run in separate processes and may build or start the program at the same time.

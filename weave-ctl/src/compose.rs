@@ -50,6 +50,9 @@ enum Action {
     Setup(SetupArgs),
     /// Remove what setup has written
     Undo(ProjectArgs),
+    /// Fail if a network has changed since setup; for Compose to run
+    #[command(hide = true)]
+    Check { project: String },
     /// Work for another machine's 'weave compose'
     #[command(hide = true)]
     Serve {
@@ -228,6 +231,7 @@ pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
         Action::Serve { project, command } => {
             deploy::serve(&project, command.as_deref(), env).await?
         }
+        Action::Check { project } => weave_compose::check_networks(&project).await?,
         Action::Setup(after) => {
             let request = after.request();
             let done = setup(&args.project.followed_by(after.project), request, env).await?;

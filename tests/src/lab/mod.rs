@@ -554,12 +554,11 @@ fn default_binary() -> Result<PathBuf> {
         return Ok(target_dir().join(triple).join("release/weave-ctl"));
     }
 
-    // Programs are in `target/PROFILE/`, and tests are one directory below.
+    // Programs are in `target/PROFILE/`, and tests are somewhere below.
     let current_exe = std::env::current_exe()?;
     let found = current_exe
         .ancestors()
         .skip(1)
-        .take(2)
         .map(|dir| dir.join("weave-ctl"))
         .find(|path| path.is_file());
     match found {

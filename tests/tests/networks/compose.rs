@@ -234,6 +234,19 @@ fn a_placed_project_is_safe_to_copy_and_to_run_with_its_own_file() {
         let script = "docker compose -f compose.yaml down; ! docker compose -f compose.yaml run -d db";
         expect(second, script, &["belongs on another host"])?;
 
+        // Nor after a prune, which would leave Compose to create a bridge of its own.
+        expect(second, "docker compose down --remove-orphans; docker container prune -f; docker network prune -f", &["shop_default"])?;
+        wait_for("the network", LIMIT, || Ok(second.sh("docker network inspect shop_default").ok()))?;
+        expect(second, "! docker compose -f compose.yaml up -d", &["belongs on another host"])?;
+
+        // A change that only `setup` can apply doesn't pass unnoticed, if Compose has providers.
+        write_file(second, "shop", "compose.yaml", &format!("{PLACED}\nnetworks: {{default: {{internal: true}}}}\n"))?;
+        let version = second.sh("docker compose version --short")?;
+        let version: Vec<u32> = version.split('.').map_while(|part| part.parse().ok()).collect();
+        if version >= vec![2, 36] {
+            expect(second, "! docker compose up -d", &["NOT in force"])?;
+        }
+
         // Another file with variables still replaces `.env`.
         write_file(
             second,

@@ -24,7 +24,8 @@ http {
     access_log off;
     server {
         if (!-f /ready) { return 503; }
-        location / { return 200 "<title>Welcome to nginx!</title>\n"; }
+        location / { root /usr/share/nginx/html; try_files /index.html @welcome; }
+        location @welcome { return 200 "<title>Welcome to nginx!</title>\n"; }
         location /hostname { return 200 $hostname; }
     }
 }

@@ -258,11 +258,10 @@ fn write_tree(directory: &Path, version: usize) -> Result<()> {
     )?)
 }
 
-/// The containers of a project, as `(service, what it was given, ID)`.
-fn observe(
-    workstation: &Workstation<'_>,
-    arguments: &str,
-) -> Result<Vec<(String, String, String)>> {
+/// A container: its service, all that it was given, and its ID.
+type Observed = (String, String, String);
+
+fn observe(workstation: &Workstation<'_>, arguments: &str) -> Result<Vec<Observed>> {
     let printed = workstation.run(&format!("{OBSERVE}\nobserve {arguments}"))?;
 
     let mut containers = Vec::new();
@@ -279,7 +278,7 @@ fn observe(
 fn compare(workstation: &Workstation<'_>, seed: u64, steps: usize) -> Result<()> {
     let random = &mut StdRng::seed_from_u64(seed);
     let mut project = Project::generate(random);
-    let mut before: Option<(Project, Vec<_>)> = None;
+    let mut before: Option<(Project, Vec<Observed>)> = None;
 
     for step in 0..steps {
         project.write(&workstation.directory().join("shop"))?;
@@ -292,7 +291,7 @@ fn compare(workstation: &Workstation<'_>, seed: u64, steps: usize) -> Result<()>
 
         let expected = observe(workstation, "judge h1")?;
         let found = observe(workstation, &format!("seed{seed} h1 h2"))?;
-        let given = |containers: &[(String, String, String)]| -> Vec<_> {
+        let given = |containers: &[Observed]| -> Vec<_> {
             containers
                 .iter()
                 .map(|(service, given, _)| format!("{service} {given}"))

@@ -25,7 +25,7 @@ serves() { is "$(within h1 web 'cat /page') $(within h2 web 'cat /page')" "$1 $1
     let scripts = [
         r#"
 release one; weave up; refused 'no earlier release' rollback
-release two; weave up; said 'Release 2'; second=$(of h2 web)
+release two; weave up; said 'run release 2'; second=$(of h2 web)
 
 for broken in 'crash "exit 3"' 'fork "exit 0"' sick; do
     eval release $broken; fails weave up; said "> last words of ${broken%% *}" 'release 2 is serving'; fails said 'is up'

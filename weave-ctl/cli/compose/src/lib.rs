@@ -16,6 +16,7 @@ pub mod deploy;
 mod dotenv;
 mod engine;
 mod files;
+mod guard;
 mod host_map;
 mod host_networks;
 mod networks;
@@ -37,6 +38,7 @@ use sha2::{Digest as _, Sha256};
 use weave_client::{Env, Failure, Outcome, shell};
 
 pub use self::files::EnvFileSettings;
+pub use self::guard::check_networks;
 pub use self::placement::ServiceChoice;
 pub use self::project::Services;
 pub use self::setup::{SetupRequest, SetupSummary, setup, undo};

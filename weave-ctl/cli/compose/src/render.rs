@@ -57,11 +57,13 @@ configs: !override {{}}
     )
 }
 
-/// Returns the host-specific file that Compose loads after the user's files.
+/// Returns the host-specific file that Compose loads after the user's files. `guard` is a
+/// further entry of `services`.
 pub(crate) fn host_file(
     project: &Project,
     excluded: &Services,
     networks: &[PlannedNetwork],
+    guard: Option<&str>,
 ) -> String {
     let services = ServicesSection {
         project,
@@ -69,7 +71,7 @@ pub(crate) fn host_file(
         networks,
     };
 
-    services.render() + &networks_section(project, networks)
+    services.render(guard) + &networks_section(project, networks)
 }
 
 /// Declares the networks as external, so that Compose never recreates them. It then leaves them
@@ -112,8 +114,8 @@ impl ServicesSection<'_> {
     ///
     /// Services that run on this host are left unchanged wherever possible. That way, a command
     /// whose `-f` options omit this file does not recreate their containers.
-    fn render(&self) -> String {
-        let mut text = String::new();
+    fn render(&self, guard: Option<&str>) -> String {
+        let mut text = guard.unwrap_or_default().to_owned();
 
         for (name, service) in &self.project.services {
             let lines = if self.excluded.contains(name) {

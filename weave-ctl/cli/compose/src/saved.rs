@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use weave_docker::placement::{self, SavedPlacement};
 use weave_os::file::{read_json_if_present, replace_durably};
 
+use crate::guard::NetworkGuard;
 use crate::placement::ServiceChoice;
 use crate::project::{Services, quoted};
 use crate::{Failure, Outcome, cannot_change};
@@ -51,6 +52,7 @@ pub(crate) struct SavedProject {
     pub volumes: BTreeSet<String>,
     /// Names of the networks that this host has created for the project.
     pub networks: BTreeSet<String>,
+    pub guard: NetworkGuard,
 }
 
 impl SavedProject {

@@ -15,6 +15,7 @@ use weave_docker::placement::SavedPlacement;
 use weave_types::hostname::strip_domain;
 
 use crate::files::{self, ComposeFiles, PlacementLoading};
+use crate::guard::NetworkGuard;
 use crate::host_map::HostMap;
 use crate::host_networks::{self, release_network};
 use crate::networks::{HostNetworking, NetworkPlan};
@@ -160,6 +161,11 @@ impl ProjectInspection {
             services: project.service_names(),
             volumes: placement.local_volumes(),
             networks: networks.used_names(),
+            guard: NetworkGuard::new(
+                selection,
+                &project,
+                networks.used().map(|network| &network.key),
+            ),
         };
 
         Ok(Self {
@@ -176,12 +182,19 @@ impl ProjectInspection {
     }
 
     /// Returns the text of this host's Compose file.
-    fn host_file(&self) -> String {
-        render::host_file(
+    async fn host_file(&self) -> Result<String, Failure> {
+        let guard = self
+            .record
+            .guard
+            .install(&self.project, &self.compose)
+            .await?;
+
+        Ok(render::host_file(
             &self.project,
             &self.placement.excluded,
             &self.networks.planned,
-        )
+            guard.as_deref(),
+        ))
     }
 
     /// Returns warnings about behaviour that will differ from running the project on a single host.
@@ -240,7 +253,7 @@ impl ProjectInspection {
             self.record.placement.network_requests.push(ready.request);
         }
 
-        self.record.write(name, &self.host_file())?;
+        self.record.write(name, &self.host_file().await?)?;
         let file = self.files.refer_to_placement(name)?;
 
         let mut compose = self.compose.words(&self.compose.selection.files);

@@ -248,7 +248,9 @@ async fn confirm(project: &str, rollout: &Rollout, servers: &mut Servers) -> Out
         );
     }
 
-    out(&format!("Release {number} of {project} is up.\n"));
+    out(&format!(
+        "All servers run release {number}.\n{project} is up.\n"
+    ));
     Ok(())
 }
 
