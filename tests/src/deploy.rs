@@ -47,7 +47,7 @@ said() { for text; do grep -qF -- "$text" "$OUT"; done; }
 fails() { if "$@"; then return 1; fi; }
 # refused TEXT ARGUMENT…
 refused() { text=$1; shift; fails weave "$@"; said "$text" 'Nothing has changed'; }
-is() { [ "$(echo $1)" = "$2" ]; }
+is() { [ "$(printf '%s ' $1)" = "$2 " ]; }
 
 # of HOST SERVICE: its running containers. within HOST SERVICE SCRIPT: runs in the first of them.
 of() { $1 "docker ps -q --filter label=com.docker.compose.project=${PROJECT:-shop} --filter label=com.docker.compose.service=$2"; }

@@ -89,7 +89,9 @@ fn start_first(name: &str, count: usize) {
     let script = r#"
 release() { project <<END
 services:
-  client: {<<: *box, command: sh -c 'until [ -e /go ]; do sleep 0.1; done; while :; do timeout 20 wget -qO- web || echo lost; sleep 0.05; done'}
+  client:
+    <<: *box
+    command: sh -c 'until test -e /go; do sleep 0.1; done; while true; do timeout 20 wget -qO- web || echo lost; sleep 0.05; done'
   web:
     <<: *box
     command: sh -c 'echo $1 >/index.html; $2; exec httpd -f'
@@ -98,12 +100,12 @@ services:
 x-weave: {hosts: {h1: [client, web], h2: [client]}}
 END
 }
-release 0 :; weave up
+release 0 true; weave up
 for host in h1 h2; do within $host client 'until wget -qO- web; do sleep 0.1; done; echo >/go'; done
 
 for number in $(seq $COUNT); do
     case $((number % 8)) in
-        0) release broken :; fails weave up ;;
+        0) release broken true; fails weave up ;;
         4) release broken 'httpd; sleep 1; exit 1'; fails weave up ;;
         *) release $number 'sleep 0.5'; weave up; good="$good $number" ;;
     esac

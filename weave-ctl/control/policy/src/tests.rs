@@ -50,6 +50,21 @@ fn sources(records: &PolicyRecords) -> Vec<Value> {
 }
 
 #[test]
+fn an_anchor_can_be_used_as_often_as_its_text() {
+    let rules = |first: &str, others: &str| {
+        policy(&format!(
+            "ingress: [{{ports: {first}}}{}]",
+            format!(", {{ports: {others}}}").repeat(200)
+        ))
+    };
+
+    assert_eq!(
+        rules("&web [{port: 80}]", "*web"),
+        rules("[{port: 80}]", "[{port: 80}]")
+    );
+}
+
+#[test]
 fn mistakes_are_reported_with_line_and_reason() {
     for (spec, expected) in [
         (

@@ -93,10 +93,8 @@ pub(super) fn stale_clients(
 
     let mut stale = BTreeMap::new();
     for (server, present) in &addresses {
-        let mut former = plans
-            .iter()
-            .filter_map(|plan| plan.addresses.get(*server))
-            .flatten();
+        let losing = plans.iter().filter(|plan| !keeps_addresses(plan, server));
+        let mut former = losing.filter_map(|plan| plan.addresses.get(*server)).flatten();
         if former.all(|address| present.contains(address)) {
             continue;
         }
@@ -111,4 +109,11 @@ pub(super) fn stale_clients(
     }
 
     stale
+}
+
+/// A container that is recreated in place also answers at its predecessor's address.
+fn keeps_addresses(plan: &ServerPlan, name: &str) -> bool {
+    let service = plan.services.get(name);
+
+    !plan.has_outdated_networks && service.is_some_and(|service| !service.starts_first && service.change != Change::Scale)
 }

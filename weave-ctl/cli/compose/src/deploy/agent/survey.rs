@@ -239,11 +239,8 @@ impl Agent<'_> {
 
     async fn find_data(&self, mut places: BTreeSet<DataPlace>) -> Result<Findings, Failure> {
         let in_use = self.data_in_use(&self.containers);
-        let services: BTreeMap<_, _> = self
-            .target
-            .managed()
-            .map(|(name, service)| (name.clone(), ServiceData::of(service)))
-            .collect();
+        let services = self.target.managed();
+        let services: BTreeMap<_, _> = services.map(|(name, service)| (name.clone(), self.data_of(service))).collect();
 
         places.extend(in_use.iter().map(|record| record.place.clone()));
         places.extend(services.values().flat_map(|data| data.local.clone()));
@@ -260,6 +257,20 @@ impl Agent<'_> {
             in_use,
             ..Findings::default()
         })
+    }
+
+    fn data_of(&self, service: &ServiceShare) -> ServiceData {
+        let mut data = ServiceData::of(service);
+
+        // What ran before the first release is on record with absolute paths.
+        for (place, _) in service.mounts() {
+            if let DataPlace::Path(path) = place {
+                let located = self.directories.locate(&path);
+                data.mounted.insert(DataPlace::Path(located.display().to_string()));
+            }
+        }
+
+        data
     }
 
     pub(super) async fn presence(&self, place: &DataPlace) -> Result<Presence, Failure> {
