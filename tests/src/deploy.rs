@@ -1,7 +1,7 @@
 //! A machine without an engine, from which `weave compose` deploys to the engines of a lab.
 //!
 //! A script stands in for `ssh`. It enters a host's namespaces, and can cut the connection after any
-//! number of frames.
+//! number of requests.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -15,7 +15,7 @@ use crate::engine::{Engine, compose_program, directory};
 use crate::lab::{Host, Lab};
 use crate::process::{self, LIMIT};
 
-/// Gets options, `--`, a host and a command. With `CUT`, the host gets only that many frames, and
+/// Gets options, `--`, a host and a command. With `CUT`, the host gets only that many requests, and
 /// with `SENT`, all that it gets is appended to that file.
 const SSH: &str = r#"#!/bin/sh
 while [ "$1" != -- ]; do shift; done
@@ -27,9 +27,10 @@ printf 'Welcome\nno line feed'
 [ -n "$CUT" ] || exec "$host" "$*"
 
 take() { dd bs="$1" count=1 iflag=fullblock status=none; }
-for _ in $(seq "$CUT"); do
+while [ "$CUT" -gt 0 ]; do
     take 5 >"$host.$$"
     [ -s "$host.$$" ] || break
+    [ "$(head -c1 "$host.$$")" != m ] || CUT=$((CUT - 1))
     cat "$host.$$"
     take $(od -An -j1 -tu4 --endian=big "$host.$$")
 done | "$host" "$*"

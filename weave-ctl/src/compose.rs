@@ -30,7 +30,7 @@ enum Action {
     Up(UpArgs),
     /// Return to the release before the current one
     Rollback(RollbackArgs),
-    /// Remove the project's containers on all its hosts
+    /// Remove the project's containers on all its hosts, and with --volumes its volumes
     Down(ForwardedArgs),
     /// Show the release, and list its containers on all hosts
     Ps(ForwardedArgs),

@@ -4,11 +4,6 @@
 //! and one server port. A hash map lookup for every packet would be too slow. So the array
 //! `AGGR_FLOWS` remembers recent flows, and only one packet of a flow every few seconds, its
 //! *sample*, goes on to the map.
-#![expect(
-    clippy::needless_borrows_for_generic_args,
-    reason = "a copy of a key would need the stack"
-)]
-
 use aya_ebpf::bindings::{__sk_buff, BPF_F_NO_PREALLOC, BPF_NOEXIST};
 use aya_ebpf::btf_maps::{Array, HashMap, RingBuf};
 use aya_ebpf::helpers::generated::bpf_jiffies64;
@@ -21,6 +16,7 @@ use weave_common::aggregates::{
 use weave_common::ipv4_mapped;
 use weave_common::policy::{Direction, FIRST_CLIENT_PORT, ICMP, ICMPV6, SCTP, TCP, UDP};
 
+use crate::context::RawContext as _;
 use crate::packet::{
     ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_NO_OPTIONS, header_at, protocol, read, word,
 };
@@ -73,7 +69,7 @@ pub fn count(ctx: &TcContext, port: u32, direction: Direction, is_denied: bool) 
     // SAFETY: the pointer passed is the context of the running program.
     core::hint::black_box(unsafe {
         count_aggregate(
-            ctx.skb.skb,
+            ctx.raw(),
             port,
             direction as u32 | u32::from(is_denied) << 1,
         )
@@ -88,7 +84,8 @@ pub fn count(ctx: &TcContext, port: u32, direction: Direction, is_denied: bool) 
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub unsafe extern "C" fn count_aggregate(skb: *mut __sk_buff, port: u32, flags: u32) -> u32 {
-    let ctx = TcContext::new(skb);
+    // SAFETY: the caller passes the program's context.
+    let ctx = unsafe { TcContext::from_raw(skb) };
     (is_sampled(&ctx, port, flags as u8) != Some(true)
         && observe(&ctx, port, flags as u8).is_some())
     .into()

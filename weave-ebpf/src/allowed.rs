@@ -21,6 +21,7 @@ use weave_common::allowed::{
 };
 use weave_common::{Config, Ipv6, MAX_PEERS, MacEntry, RefusedFrame};
 
+use crate::context::RawContext as _;
 use crate::flow_cache::Entry::{Hit, Miss};
 use crate::flow_cache::{self, SLOTS, Slot};
 use crate::maps::{ALLOWED, OWNERS, UNALLOWED, config, count, mac};
@@ -160,7 +161,7 @@ pub fn readdress(ctx: &TcContext) -> Option<&'static MacEntry> {
     parse(ctx, 0);
     let ip = PACKET.get(0)?.addressee()?;
     // SAFETY: a map entry stays valid while the program runs; see `maps::mac`.
-    let address = unsafe { OWNERS.get(ip) }?.mac;
+    let address = unsafe { OWNERS.get(&ip) }?.mac;
     let to = mac(address).filter(|to| to.flags & MacEntry::LOCAL != 0)?;
     count!(readdressed);
     store(ctx, &address).then_some(to)
@@ -249,13 +250,13 @@ impl AllowedTable for Trie {
 #[inline(always)]
 fn parse(ctx: &TcContext, start: u32) {
     // SAFETY: the pointer passed is the context of the running program.
-    core::hint::black_box(unsafe { parse_packet(ctx.skb.skb, start) });
+    core::hint::black_box(unsafe { parse_packet(ctx.raw(), start) });
 }
 
 #[inline(always)]
 fn cached(ctx: &TcContext, question: u32, answer: u32) -> u32 {
     // SAFETY: the pointer passed is the context of the running program.
-    unsafe { cached_answer(ctx.skb.skb, question, answer) }
+    unsafe { cached_answer(ctx.raw(), question, answer) }
 }
 
 /// Returns the value of the longest prefix that matches `ip` in one key space of `ALLOWED`, or 0 if
@@ -281,7 +282,8 @@ unsafe extern "C" fn parse_packet(skb: *mut __sk_buff, start: u32) -> u32 {
     };
 
     let frame = Inner {
-        ctx: TcContext::new(skb),
+        // SAFETY: the caller passes the program's context.
+        ctx: unsafe { TcContext::from_raw(skb) },
         start: start as usize,
     };
     // SAFETY: the entry belongs to this CPU, on which the programs do not interrupt each other.
@@ -352,7 +354,7 @@ extern "C" fn record_refusal(peer: u32, is_destination: u32) -> u32 {
         ip,
         ..RefusedFrame::default()
     };
-    UNALLOWED.insert(peer, refusal, 0).is_ok().into()
+    UNALLOWED.insert(&peer, &refusal, 0).is_ok().into()
 }
 
 /// Returns the result of [`look_up`] for the address with these two halves.
@@ -372,7 +374,9 @@ extern "C" fn allowed_entry(space: u32, high: u64, low: u64) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 unsafe extern "C" fn cached_answer(skb: *mut __sk_buff, question: u32, answer: u32) -> u32 {
-    let key = cache_key(&TcContext::new(skb), question);
+    // SAFETY: the caller passes the program's context.
+    let ctx = unsafe { TcContext::from_raw(skb) };
+    let key = cache_key(&ctx, question);
     match key.and_then(|key| flow_cache::entry(&ALLOWED_CACHE, key)) {
         Some(Hit(slot)) if answer == UNKNOWN => return *slot,
         Some(Hit(slot)) => *slot = answer,

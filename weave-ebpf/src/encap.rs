@@ -23,6 +23,7 @@ use network_types::vxlan::VxlanHdr;
 use weave_common::esp::packet_hash;
 use weave_common::{Ipv6, MAX_PEERS, NextHop, ROUTED, ipv4};
 
+use crate::context::RawContext as _;
 use crate::ecn;
 use crate::maps::{count, count_sent};
 use crate::outer::{Outer, OuterIp, outer_eth};
@@ -196,8 +197,8 @@ fn flow_hash(ctx: &TcContext) -> u32 {
     // SAFETY: the context pointer is valid while the program runs, and the helper needs nothing
     // else.
     unsafe {
-        match (*ctx.skb.skb).hash {
-            0 => bpf_get_hash_recalc(ctx.skb.skb),
+        match (*ctx.raw()).hash {
+            0 => bpf_get_hash_recalc(ctx.raw()),
             hash => hash,
         }
     }
@@ -237,7 +238,7 @@ pub fn set_key(ctx: &TcContext, hop: &NextHop, vni: u32, ttl: u8, fragment: bool
     count_sent(hop.via, Size::inner(ctx));
     if hop.flags & NextHop::ENCRYPTED != 0 {
         // SAFETY: the verifier checks the arguments of this BPF helper.
-        unsafe { bpf_set_hash(ctx.skb.skb, packet_hash(hop.tunnel, flow_hash(ctx))) };
+        unsafe { bpf_set_hash(ctx.raw(), packet_hash(hop.tunnel, flow_hash(ctx))) };
     }
 
     let ipv6 = hop.flags & NextHop::IPV6 != 0;
@@ -271,8 +272,8 @@ pub fn set_key(ctx: &TcContext, hop: &NextHop, vni: u32, ttl: u8, fragment: bool
     // kernels before 5.19 (commit 26101f5ab6bd) refuse; with the short one, they choose the address
     // from the route.
     unsafe {
-        bpf_skb_set_tunnel_key(ctx.skb.skb, key, size_of::<bpf_tunnel_key>() as u32, flags) == 0
-            || bpf_skb_set_tunnel_key(ctx.skb.skb, key, SHORT_KEY_LEN, flags) == 0
+        bpf_skb_set_tunnel_key(ctx.raw(), key, size_of::<bpf_tunnel_key>() as u32, flags) == 0
+            || bpf_skb_set_tunnel_key(ctx.raw(), key, SHORT_KEY_LEN, flags) == 0
     }
 }
 

@@ -10,6 +10,7 @@ use aya_ebpf::programs::TcContext;
 use network_types::ip::Ipv4Hdr;
 use weave_common::esp::{EspFrameTrailer, short_id_of};
 
+use crate::context::RawContext as _;
 use crate::maps::{config, count};
 use crate::outer::{Outer, OuterIp, TTL};
 use crate::packet::{
@@ -46,9 +47,8 @@ impl Decrypted {
     fn write(self, ctx: &TcContext) {
         // SAFETY: writes words of the context that tc programs may write, one at a time as the
         // verifier demands.
-        let set = |index: usize, word| unsafe {
-            (&raw mut (*ctx.skb.skb).cb[index]).write_volatile(word)
-        };
+        let set =
+            |index: usize, word| unsafe { (&raw mut (*ctx.raw()).cb[index]).write_volatile(word) };
         set(0, MAGIC);
         set(1, self.from);
         set(2, self.vni);
@@ -61,7 +61,7 @@ impl Decrypted {
     #[inline(always)]
     pub fn read(ctx: &TcContext) -> Option<Self> {
         // SAFETY: the context pointer is valid while the program runs.
-        let get = |index: usize| unsafe { (&raw const (*ctx.skb.skb).cb[index]).read_volatile() };
+        let get = |index: usize| unsafe { (&raw const (*ctx.raw()).cb[index]).read_volatile() };
         if get(0) != MAGIC {
             return None;
         }
@@ -100,7 +100,7 @@ pub fn ingress(ctx: &TcContext) -> i32 {
 /// Ethernet would.
 #[inline(always)]
 fn normalize(ctx: &TcContext) -> Option<()> {
-    let skb = ctx.skb.skb;
+    let skb = ctx.raw();
     let mut ip_len = 0_u16;
     let from_ip = bpf_hdr_start_off::BPF_HDR_START_NET;
     let offset = core::mem::offset_of!(Ipv4Hdr, tot_len) as u32;
@@ -161,7 +161,7 @@ pub fn send_for_sleeve(ctx: &TcContext) -> i32 {
     let len = ctx.len().wrapping_sub(size_of::<EspFrameTrailer>() as u32);
     if let Ok(trailer) = ctx.load::<EspFrameTrailer>(len as usize)
         // SAFETY: the verifier checks the arguments of this BPF helper.
-        && unsafe { bpf_skb_change_tail(ctx.skb.skb, len, 0) } == 0
+        && unsafe { bpf_skb_change_tail(ctx.raw(), len, 0) } == 0
         && store(ctx, &trailer.macs)
         && encap::set_key(ctx, &trailer.hop, trailer.vni, TTL, false)
     {

@@ -5,6 +5,7 @@ use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
 use weave_common::{Config, FLOOD_SLEEVE, MAX_FLOOD_HOPS, NextHop, ROUTED};
 
+use crate::context::RawContext as _;
 use crate::encap::set_key;
 use crate::maps::{FLOODS, count, usable_next_hop};
 use crate::outer::TTL;
@@ -29,7 +30,7 @@ pub fn start(ctx: &TcContext, config: &Config) {
     // no daemon runs. Userspace sends all other copies.
     if owner != allowed::NOBODY {
         // SAFETY: the pointer passed is the context of the running program.
-        unsafe { flood_copy(ctx.skb.skb, owner, origin, TTL.into()) };
+        unsafe { flood_copy(ctx.raw(), owner, origin, TTL.into()) };
     }
     copy_to_sleeve(ctx, None, origin);
 }
@@ -41,7 +42,7 @@ pub fn start(ctx: &TcContext, config: &Config) {
 pub fn send_copies(ctx: &TcContext, origin: u32, from: u32, ttl: u8) {
     // SAFETY: the entry's memory stays valid; see `maps::mac`. If it changes meanwhile, at worst a
     // copy is missing or superfluous.
-    let Some(hops) = (unsafe { FLOODS.get(origin) }) else {
+    let Some(hops) = (unsafe { FLOODS.get(&origin) }) else {
         return;
     };
     if from != CHECKED && from != hops.from {
@@ -63,7 +64,7 @@ pub fn send_copies(ctx: &TcContext, origin: u32, from: u32, ttl: u8) {
         }
         let neighbour = u32::from(hops.hops[index]);
         // SAFETY: the pointer passed is the context of the running program.
-        unsafe { flood_copy(ctx.skb.skb, neighbour, origin, u32::from(ttl)) };
+        unsafe { flood_copy(ctx.raw(), neighbour, origin, u32::from(ttl)) };
     }
 
     set_tc_index(ctx, former_mark);
@@ -86,7 +87,8 @@ pub unsafe extern "C" fn flood_copy(
     origin: u32,
     ttl: u32,
 ) -> i32 {
-    let ctx = TcContext::new(skb);
+    // SAFETY: the caller passes the program's context.
+    let ctx = unsafe { TcContext::from_raw(skb) };
     if neighbour == u32::from(FLOOD_SLEEVE) {
         copy_to_sleeve(&ctx, None, origin);
         return 0;

@@ -106,7 +106,7 @@ pub fn from_host(ctx: &TcContext) -> i32 {
 #[inline(always)]
 fn of_frame(ctx: &TcContext) -> Option<Gateway> {
     // SAFETY: the entry consists of integers, and is copied at once.
-    unsafe { GATEWAYS.get(networks::of_frame(ctx)).copied() }
+    unsafe { GATEWAYS.get(&networks::of_frame(ctx)).copied() }
 }
 
 #[inline(always)]

@@ -94,7 +94,7 @@ pub fn report(ctx: &TcContext, eth: &EthHdr, outer_src: Ipv6, (dst, src): (u32, 
         src,
         dst,
     };
-    if EVENTS.output(event, 0).is_ok() {
+    if EVENTS.output(&event, 0).is_ok() {
         count!(heartbeat);
     } else {
         count!(ctx, drop_events_full);

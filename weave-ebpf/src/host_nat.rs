@@ -16,6 +16,7 @@ use aya_ebpf::programs::TcContext;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 use weave_common::policy::{ICMPV6, TCP, UDP, mark};
 
+use crate::context::RawContext as _;
 use crate::packet::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_NO_OPTIONS};
 
 /// Offset of the flags in a TCP header, in bytes.
@@ -50,7 +51,7 @@ pub fn is_on() -> bool {
 #[inline(always)]
 pub fn may_skip_bridge(ctx: &TcContext, start: u32) -> bool {
     // SAFETY: the pointer passed is the context of the running program.
-    !is_on() || unsafe { bypass_flow(ctx.skb.skb, start, 0) } != 0
+    !is_on() || unsafe { bypass_flow(ctx.raw(), start, 0) } != 0
 }
 
 /// Grants bypass permission to the flow of a frame that leaves the bridge, if its `skb->priority`
@@ -59,7 +60,7 @@ pub fn may_skip_bridge(ctx: &TcContext, start: u32) -> bool {
 pub fn observe(ctx: &TcContext, priority: u32) {
     if is_on() && priority == mark::TRACKED {
         // SAFETY: the pointer passed is the context of the running program.
-        core::hint::black_box(unsafe { bypass_flow(ctx.skb.skb, 0, 1) });
+        core::hint::black_box(unsafe { bypass_flow(ctx.raw(), 0, 1) });
     }
 }
 
@@ -71,9 +72,10 @@ pub fn observe(ctx: &TcContext, priority: u32) {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub unsafe extern "C" fn bypass_flow(skb: *mut __sk_buff, start: u32, permit: u32) -> i32 {
-    i32::from(
-        skips_bridge(&TcContext::new(skb), start as usize + ETH_LEN, permit != 0) == Some(true),
-    )
+    // SAFETY: the caller passes the program's context.
+    let ctx = unsafe { TcContext::from_raw(skb) };
+
+    i32::from(skips_bridge(&ctx, start as usize + ETH_LEN, permit != 0) == Some(true))
 }
 
 /// Implements `bypass_flow` for the packet whose IP header is at byte `at`.

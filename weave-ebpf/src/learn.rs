@@ -40,7 +40,7 @@ pub fn local(config: &Config, address: [u8; 6], ifindex: u32) -> bool {
         None => count!(learnt),
     }
 
-    let is_limited = LIMITED.get_ptr(port).is_some();
+    let is_limited = LIMITED.get_ptr(&port).is_some();
     let entry = MacEntry {
         ifindex: port,
         peer: 0,
@@ -144,7 +144,7 @@ fn write(config: &Config, address: [u8; 6], entry: MacEntry) {
         last_seen_s: config.clock_s,
         ..entry
     };
-    if MACS.insert(MacKey::new(address), entry, 0).is_err() {
+    if MACS.insert(&MacKey::new(address), &entry, 0).is_err() {
         count!(macs_full);
     } else {
         flow_cache::invalidate();

@@ -11,6 +11,7 @@ use network_types::eth::EthHdr;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 use weave_common::Counters;
 
+use crate::context::RawContext as _;
 use crate::maps::config;
 use crate::outer::{Outer, OuterIp};
 use crate::packet::{self, header_at};
@@ -40,7 +41,7 @@ impl Frame for TcContext {
     #[inline(always)]
     fn log(&self, counter: usize) {
         // SAFETY: the pointer passed is the context of the running program.
-        unsafe { log_skb(self.skb.skb, counter as u32) };
+        unsafe { log_skb(self.raw(), counter as u32) };
     }
 }
 
@@ -59,7 +60,8 @@ impl Frame for XdpContext {
 #[unsafe(no_mangle)]
 #[inline(never)]
 unsafe extern "C" fn log_skb(skb: *mut __sk_buff, counter: u32) -> i32 {
-    let ctx = TcContext::new(skb);
+    // SAFETY: the caller passes the program's context.
+    let ctx = unsafe { TcContext::from_raw(skb) };
     log(
         &ctx,
         ctx.data(),

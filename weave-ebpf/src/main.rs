@@ -30,6 +30,7 @@
 mod aggregates;
 mod allowed;
 mod answer;
+mod context;
 mod decap;
 mod ecn;
 mod encap;
@@ -73,7 +74,7 @@ use crate::shortcut::Cleared;
 
 /// Ingress of a container's port.
 #[classifier]
-pub fn weave_port(ctx: TcContext) -> i32 {
+fn weave_port(ctx: TcContext) -> i32 {
     if lease::has_ended(&ctx) {
         return packet::DROP;
     }
@@ -84,7 +85,7 @@ pub fn weave_port(ctx: TcContext) -> i32 {
 /// Transmit path of a container's netkit device. Frames without a shortcut reach [`weave_port`]
 /// through a queue.
 #[classifier]
-pub fn weave_netkit(ctx: TcContext) -> i32 {
+fn weave_netkit(ctx: TcContext) -> i32 {
     if lease::has_ended(&ctx) {
         return packet::DROP;
     }
@@ -94,19 +95,19 @@ pub fn weave_netkit(ctx: TcContext) -> i32 {
 
 /// Ingress of a container's port, while network policies exist.
 #[classifier]
-pub fn weave_pod_out(ctx: TcContext) -> i32 {
+fn weave_pod_out(ctx: TcContext) -> i32 {
     policy::filter(&ctx, Direction::Egress)
 }
 
 /// Ingress of the bridge of a Kubernetes node, while network policies exist.
 #[classifier]
-pub fn weave_to_host(ctx: TcContext) -> i32 {
+fn weave_to_host(ctx: TcContext) -> i32 {
     leave(&ctx, policy::Exit::Host)
 }
 
 /// Egress of the other interfaces through which a translated packet can leave a Kubernetes node.
 #[classifier]
-pub fn weave_exit(ctx: TcContext) -> i32 {
+fn weave_exit(ctx: TcContext) -> i32 {
     leave(&ctx, policy::Exit::Interface(0))
 }
 
@@ -121,7 +122,7 @@ fn leave(ctx: &TcContext, exit: policy::Exit) -> i32 {
 
 /// Egress of a container's port.
 #[classifier]
-pub fn weave_to_port(ctx: TcContext) -> i32 {
+fn weave_to_port(ctx: TcContext) -> i32 {
     if !networks::may_receive(&ctx, packet::ifindex(&ctx)) {
         return packet::DROP;
     }
@@ -138,20 +139,20 @@ pub fn weave_to_port(ctx: TcContext) -> i32 {
 
 /// Egress of a container's port, while network policies exist.
 #[classifier]
-pub fn weave_pod_in(ctx: TcContext) -> i32 {
+fn weave_pod_in(ctx: TcContext) -> i32 {
     policy::filter(&ctx, Direction::Ingress)
 }
 
 /// Ingress of a container's secondary port.
 #[classifier]
-pub fn weave_count_out(ctx: TcContext) -> i32 {
+fn weave_count_out(ctx: TcContext) -> i32 {
     count_unless_filtered(&ctx, Direction::Egress);
     packet::NEXT
 }
 
 /// Egress of a container's secondary port.
 #[classifier]
-pub fn weave_count_in(ctx: TcContext) -> i32 {
+fn weave_count_in(ctx: TcContext) -> i32 {
     count_unless_filtered(&ctx, Direction::Ingress);
     packet::NEXT
 }
@@ -167,62 +168,62 @@ fn count_unless_filtered(ctx: &TcContext, direction: Direction) {
 
 /// Ingress of Docker's bridge for a named network.
 #[classifier]
-pub fn weave_gate(ctx: TcContext) -> i32 {
+fn weave_gate(ctx: TcContext) -> i32 {
     gateway::gate(&ctx)
 }
 
 /// Egress of Docker's bridge for a named network.
 #[classifier]
-pub fn weave_from_gw(ctx: TcContext) -> i32 {
+fn weave_from_gw(ctx: TcContext) -> i32 {
     gateway::from_host(&ctx)
 }
 
 /// Egress of the port that links the weave bridge to Docker's bridge for a named network.
 #[classifier]
-pub fn weave_to_gw(ctx: TcContext) -> i32 {
+fn weave_to_gw(ctx: TcContext) -> i32 {
     gateway::from_weave_bridge(&ctx)
 }
 
 /// Ingress of an underlay device.
 #[classifier]
 #[inline(always)]
-pub fn weave_underlay(ctx: TcContext) -> i32 {
+fn weave_underlay(ctx: TcContext) -> i32 {
     underlay::ingress(&ctx)
 }
 
 /// Egress of an underlay device that carries ESP.
 #[classifier]
-pub fn weave_guard(ctx: TcContext) -> i32 {
+fn weave_guard(ctx: TcContext) -> i32 {
     guard::egress(&ctx)
 }
 
 /// Ingress of the xfrm device.
 #[classifier]
-pub fn weave_esp(ctx: TcContext) -> i32 {
+fn weave_esp(ctx: TcContext) -> i32 {
     esp::ingress(&ctx)
 }
 
 /// Ingress of a VXLAN device.
 #[classifier]
-pub fn weave_vxlan_in(ctx: TcContext) -> i32 {
+fn weave_vxlan_in(ctx: TcContext) -> i32 {
     vxlan::ingress(&ctx)
 }
 
 /// Egress of a VXLAN device.
 #[classifier]
-pub fn weave_vxlan_out(ctx: TcContext) -> i32 {
+fn weave_vxlan_out(ctx: TcContext) -> i32 {
     vxlan::egress(&ctx)
 }
 
 /// Ingress of the TAP of sleeve: frames that userspace writes.
 #[classifier]
-pub fn weave_sleeve_in(ctx: TcContext) -> i32 {
+fn weave_sleeve_in(ctx: TcContext) -> i32 {
     sleeve::ingress(&ctx)
 }
 
 /// Egress of the TAP of sleeve: frames that userspace reads.
 #[classifier]
-pub fn weave_sleeve_out(ctx: TcContext) -> i32 {
+fn weave_sleeve_out(ctx: TcContext) -> i32 {
     sleeve::egress(&ctx)
 }
 

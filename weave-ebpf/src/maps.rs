@@ -153,7 +153,7 @@ pub(crate) use count;
 #[inline(always)]
 pub fn source(ifindex: u32) -> Option<&'static PortSources> {
     // SAFETY: a map entry stays valid while the program runs; see `maps::mac`.
-    unsafe { SOURCES.get(ifindex) }
+    unsafe { SOURCES.get(&ifindex) }
 }
 
 /// Returns the configuration; `None` only before the daemon has written it.
@@ -178,14 +178,14 @@ pub fn mac(address: [u8; 6]) -> Option<&'static MacEntry> {
     // SAFETY: fields are read one by one. An entry that is replaced meanwhile is outdated, but its
     // memory stays valid: BPF hash maps free elements only after an RCU grace period, or reuse them
     // in place.
-    unsafe { MACS.get(MacKey::new(address)) }
+    unsafe { MACS.get(&MacKey::new(address)) }
 }
 
 /// Returns the next hop towards a peer, even if it is currently unusable.
 #[inline(always)]
 pub fn peer(short_id: u32) -> Option<&'static NextHop> {
     // SAFETY: a map entry stays valid while the program runs; see `maps::mac`.
-    unsafe { PEERS.get(short_id) }
+    unsafe { PEERS.get(&short_id) }
 }
 
 /// Returns the next hop towards a peer, if it can be used now.
@@ -229,7 +229,7 @@ pub fn count_sent(via: u32, size: Size) {
         // SAFETY: the pointer refers to an aligned integer in the map. If two CPUs race, the daemon
         // merely gets the event twice.
         unsafe {
-            if *flag == 0 && EVENTS.output(Heartbeat::traffic(via), 0).is_ok() {
+            if *flag == 0 && EVENTS.output(&Heartbeat::traffic(via), 0).is_ok() {
                 *flag = 1;
             }
         }

@@ -9,6 +9,7 @@ use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 use weave_common::multicast::{GroupListenerKey, group};
 use weave_common::policy::ICMPV6;
 
+use crate::context::RawContext as _;
 use crate::maps::{LISTENERS, config, count};
 use crate::packet::{DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, NEXT, header_at, ifindex, is_group};
 
@@ -28,7 +29,7 @@ pub fn egress(ctx: &TcContext) -> i32 {
     let suppresses = || {
         is_old_report(ctx) == Some(true)
             && LISTENERS
-                .get_ptr(GroupListenerKey { group, behind })
+                .get_ptr(&GroupListenerKey { group, behind })
                 .is_some()
     };
     if is_unwanted(ctx, behind) || suppresses() {
@@ -61,7 +62,7 @@ pub fn is_unwanted(ctx: &TcContext, behind: u64) -> bool {
     let mut start = [0u8; ETH_LEN + Ipv6Hdr::LEN];
     // SAFETY: `start` has room for both lengths.
     let mut load = |len: usize| unsafe {
-        bpf_skb_load_bytes(ctx.skb.skb.cast(), 0, start.as_mut_ptr().cast(), len as u32) == 0
+        bpf_skb_load_bytes(ctx.raw().cast(), 0, start.as_mut_ptr().cast(), len as u32) == 0
     };
     if !load(ETH_LEN + Ipv6Hdr::LEN) && !load(ETH_LEN + Ipv4Hdr::LEN) {
         return false;
@@ -73,7 +74,7 @@ pub fn is_unwanted(ctx: &TcContext, behind: u64) -> bool {
 
     let is_listed = |group| {
         LISTENERS
-            .get_ptr(GroupListenerKey { group, behind })
+            .get_ptr(&GroupListenerKey { group, behind })
             .is_some()
     };
     // SAFETY: the verifier checks the arguments of this BPF helper.

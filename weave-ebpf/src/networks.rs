@@ -31,6 +31,7 @@ use weave_common::networks::{
 use weave_common::policy::{ICMPV6, mac_word};
 use weave_common::{Config, Ipv6, ipv4_mapped};
 
+use crate::context::RawContext as _;
 use crate::maps::{MEMBERS, SUBNETS, count};
 use crate::packet::{DROP, ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, is_group, store};
 use crate::spoof::skip_tags;
@@ -56,7 +57,7 @@ struct Ends {
 #[inline(always)]
 pub fn of_frame(ctx: &TcContext) -> NetworkId {
     // SAFETY: the pointer passed is the context of the running program.
-    unsafe { frame_network(ctx.skb.skb, 0) }
+    unsafe { frame_network(ctx.raw(), 0) }
 }
 
 /// Returns whether the frame is addressed to a gateway's IP address, or is an ARP or neighbour
@@ -64,7 +65,7 @@ pub fn of_frame(ctx: &TcContext) -> NetworkId {
 #[inline(always)]
 pub fn is_to_gateway(ctx: &TcContext) -> bool {
     // SAFETY: the pointer passed is the context of the running program.
-    is_gateway(unsafe { end_network(ctx.skb.skb, 1) })
+    is_gateway(unsafe { end_network(ctx.raw(), 1) })
 }
 
 /// Returns whether the frame's source is an address of the allocation range or of a named network,
@@ -72,7 +73,7 @@ pub fn is_to_gateway(ctx: &TcContext) -> bool {
 #[inline(always)]
 pub fn is_from_container(ctx: &TcContext) -> bool {
     // SAFETY: the pointer passed is the context of the running program.
-    let source = unsafe { end_network(ctx.skb.skb, 0) };
+    let source = unsafe { end_network(ctx.raw(), 0) };
 
     !matches!(source, OUTSIDE | ON_LINK) && !is_gateway(source)
 }
@@ -106,7 +107,7 @@ fn is_gateway(network: NetworkId) -> bool {
 #[inline(always)]
 pub fn admits(ctx: &TcContext, start: u32, port: u32) -> bool {
     // SAFETY: the pointer passed is the context of the running program.
-    unsafe { has_member(frame_network(ctx.skb.skb, start), port) != 0 }
+    unsafe { has_member(frame_network(ctx.raw(), start), port) != 0 }
 }
 
 /// Returns whether the container behind `port` may receive the frame. A refusal is counted
@@ -158,7 +159,7 @@ pub fn refuse(ctx: &TcContext, config: &Config, eth: &EthHdr) -> i32 {
 #[inline(never)]
 extern "C" fn has_member(network: NetworkId, port: u32) -> u32 {
     let is_listed = MEMBERS
-        .get_ptr(NetworkMemberKey { port, network })
+        .get_ptr(&NetworkMemberKey { port, network })
         .is_some();
     u32::from(is_listed != (network == DEFAULT))
 }
@@ -170,7 +171,8 @@ extern "C" fn has_member(network: NetworkId, port: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 unsafe extern "C" fn frame_network(skb: *mut __sk_buff, start: u32) -> NetworkId {
-    let ctx = &TcContext::new(skb);
+    // SAFETY: the caller passes the program's context.
+    let ctx = &unsafe { TcContext::from_raw(skb) };
     let start = start as usize;
     let Some(Ends {
         source,
@@ -196,7 +198,9 @@ unsafe extern "C" fn frame_network(skb: *mut __sk_buff, start: u32) -> NetworkId
 #[unsafe(no_mangle)]
 #[inline(never)]
 unsafe extern "C" fn end_network(skb: *mut __sk_buff, end: u32) -> NetworkId {
-    match read_ends(&TcContext::new(skb), 0) {
+    // SAFETY: the caller passes the program's context.
+    let ctx = unsafe { TcContext::from_raw(skb) };
+    match read_ends(&ctx, 0) {
         Some(ends) if end == 0 => ends.source,
         Some(ends) => ends.destination,
         None => ON_LINK,

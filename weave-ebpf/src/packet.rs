@@ -13,6 +13,7 @@ use network_types::eth::{EthHdr, EtherType};
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 use weave_common::policy::Direction;
 
+use crate::context::RawContext as _;
 use crate::policy;
 
 /// Length of an Ethernet header, in bytes.
@@ -207,14 +208,14 @@ pub fn set_eth_words(eth: &mut EthHdr, [first, last]: EthWords) {
 #[inline(always)]
 pub fn protocol(ctx: &TcContext) -> u16 {
     // SAFETY: the context pointer is valid while the program runs.
-    unsafe { (*ctx.skb.skb).protocol as u16 }
+    unsafe { (*ctx.raw()).protocol as u16 }
 }
 
 /// Returns the index of the interface at which the program runs.
 #[inline(always)]
 pub fn ifindex(ctx: &TcContext) -> u32 {
     // SAFETY: the context pointer is valid while the program runs.
-    unsafe { (*ctx.skb.skb).ifindex }
+    unsafe { (*ctx.raw()).ifindex }
 }
 
 /// Returns the index of the interface at which the packet arrived, or 0 if this host created or
@@ -222,7 +223,7 @@ pub fn ifindex(ctx: &TcContext) -> u32 {
 #[inline(always)]
 pub fn ingress_ifindex(ctx: &TcContext) -> u32 {
     // SAFETY: the context pointer is valid while the program runs.
-    unsafe { (&raw const (*ctx.skb.skb).ingress_ifindex).read_volatile() }
+    unsafe { (&raw const (*ctx.raw()).ingress_ifindex).read_volatile() }
 }
 
 /// Returns whether a socket owns the packet. Forwarded packets have none, because routing detaches
@@ -231,7 +232,7 @@ pub fn ingress_ifindex(ctx: &TcContext) -> u32 {
 pub fn has_socket(ctx: &TcContext) -> bool {
     // SAFETY: reads a field of the context, and only compares it with null.
     unsafe {
-        !(&raw const (*ctx.skb.skb).__bindgen_anon_2.sk)
+        !(&raw const (*ctx.raw()).__bindgen_anon_2.sk)
             .read_volatile()
             .is_null()
     }
@@ -242,13 +243,13 @@ pub fn has_socket(ctx: &TcContext) -> bool {
 #[inline(always)]
 pub fn has_vlan_tag(ctx: &TcContext) -> bool {
     // SAFETY: the context pointer is valid while the program runs.
-    unsafe { (*ctx.skb.skb).vlan_present != 0 }
+    unsafe { (*ctx.raw()).vlan_present != 0 }
 }
 
 #[inline(always)]
 pub fn tc_index(ctx: &TcContext) -> u32 {
     // SAFETY: the context pointer is valid while the program runs.
-    unsafe { (*ctx.skb.skb).tc_index }
+    unsafe { (*ctx.raw()).tc_index }
 }
 
 /// Sets `skb->tc_index`, which tells the egress programs that a frame needs no further processing.
@@ -256,26 +257,26 @@ pub fn tc_index(ctx: &TcContext) -> u32 {
 #[inline(always)]
 pub fn set_tc_index(ctx: &TcContext, mark: u16) {
     // SAFETY: writes a field of the context that tc programs may write.
-    unsafe { (*ctx.skb.skb).tc_index = u32::from(mark) };
+    unsafe { (*ctx.raw()).tc_index = u32::from(mark) };
 }
 
 #[inline(always)]
 pub fn priority(ctx: &TcContext) -> u32 {
     // SAFETY: the context pointer is valid while the program runs.
-    unsafe { (*ctx.skb.skb).priority }
+    unsafe { (*ctx.raw()).priority }
 }
 
 #[inline(always)]
 pub fn set_priority(ctx: &TcContext, priority: u32) {
     // SAFETY: writes a field of the context that tc programs may write.
-    unsafe { (*ctx.skb.skb).priority = priority };
+    unsafe { (*ctx.raw()).priority = priority };
 }
 
 /// Returns `skb->mark`.
 #[inline(always)]
 pub fn mark(ctx: &TcContext) -> u32 {
     // SAFETY: the context pointer is valid while the program runs.
-    unsafe { (*ctx.skb.skb).mark }
+    unsafe { (*ctx.raw()).mark }
 }
 
 /// Size of a frame, as `NEIGHBOURS` counts it.
@@ -293,7 +294,7 @@ impl Size {
     #[inline(always)]
     pub fn inner(ctx: &TcContext) -> Self {
         // SAFETY: the context pointer is valid while the program runs.
-        let segments = unsafe { (*ctx.skb.skb).gso_segs };
+        let segments = unsafe { (*ctx.raw()).gso_segs };
         Self {
             packets: if segments == 0 { 1 } else { segments },
             bytes: ctx.len(),
@@ -323,7 +324,7 @@ pub fn store_at<T>(ctx: &TcContext, offset: usize, value: &T) -> bool {
     // SAFETY: `value` is readable for its size; the kernel checks the packet's bounds.
     unsafe {
         bpf_skb_store_bytes(
-            ctx.skb.skb,
+            ctx.raw(),
             offset as u32,
             core::ptr::from_ref(value).cast(),
             size_of::<T>() as u32,
@@ -344,8 +345,8 @@ pub fn redirect_peer(ctx: &TcContext, ifindex: u32) -> i32 {
     // container's stack would otherwise drop a frame whose destination isn't the veth's MAC
     // address.
     unsafe {
-        if (*ctx.skb.skb).pkt_type != 0 {
-            bpf_skb_change_type(ctx.skb.skb, 0);
+        if (*ctx.raw()).pkt_type != 0 {
+            bpf_skb_change_type(ctx.raw(), 0);
         }
         bpf_redirect_peer(ifindex, 0) as i32
     }

@@ -117,7 +117,7 @@ impl Message {
             return;
         }
 
-        if let Some(owner) = OWNERS.get_ptr_mut(self.sender) {
+        if let Some(owner) = OWNERS.get_ptr_mut(&self.sender) {
             // SAFETY: an element of a hash map stays valid while the program runs. If two CPUs
             // write at once, either result is correct, since both come from real messages.
             unsafe {
@@ -135,7 +135,7 @@ impl Message {
             is_used: 0,
         };
         // A full map removes its oldest entry.
-        let _ = OWNERS.insert(self.sender, owner, 0);
+        let _ = OWNERS.insert(&self.sender, &owner, 0);
     }
 }
 
@@ -165,7 +165,7 @@ pub fn handle_local_message(ctx: &TcContext, eth: &mut EthHdr, may_answer: bool)
     {
         return false;
     }
-    let Some(owner) = OWNERS.get_ptr_mut(message.wanted) else {
+    let Some(owner) = OWNERS.get_ptr_mut(&message.wanted) else {
         return false;
     };
 

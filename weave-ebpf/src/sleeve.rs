@@ -10,6 +10,7 @@ use aya_ebpf::helpers::generated::{bpf_skb_change_head, bpf_skb_vlan_pop};
 use aya_ebpf::programs::TcContext;
 use weave_common::{Config, LEAF_TAG, RELAYED_TAG, ROUTED, SleevePrefix};
 
+use crate::context::RawContext as _;
 use crate::maps::{config, count};
 use crate::packet::{
     DROP, OK, eth, has_vlan_tag, ifindex, priority, redirect, set_priority, set_tc_index, store,
@@ -76,7 +77,7 @@ fn add_prefix(ctx: &TcContext, dst: u32, src: u32) -> i32 {
     };
 
     // SAFETY: the verifier checks the arguments of this BPF helper.
-    let error = unsafe { bpf_skb_change_head(ctx.skb.skb, size_of::<SleevePrefix>() as u32, 0) };
+    let error = unsafe { bpf_skb_change_head(ctx.raw(), size_of::<SleevePrefix>() as u32, 0) };
     if error != 0 || !store(ctx, &prefix) {
         count!(ctx, drop_error);
         return DROP;
@@ -95,14 +96,14 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     }
 
     // SAFETY: the context pointer is valid while the program runs.
-    let tag = unsafe { (*ctx.skb.skb).vlan_tci };
+    let tag = unsafe { (*ctx.raw()).vlan_tci };
     let src = tag & 0xfff;
     let leaf = tag & u32::from(LEAF_TAG) != 0;
     let is_relayed = tag & u32::from(RELAYED_TAG) != 0;
 
     // SAFETY: the helper needs only a valid context. If the frame has a VLAN tag of its own, the
     // kernel now moves that tag into the context.
-    if unsafe { bpf_skb_vlan_pop(ctx.skb.skb) } != 0 {
+    if unsafe { bpf_skb_vlan_pop(ctx.raw()) } != 0 {
         count!(ctx, drop_error);
         return DROP;
     }

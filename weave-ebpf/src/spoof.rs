@@ -152,5 +152,5 @@ pub fn record_refusal(ctx: &TcContext, eth: &EthHdr) {
     };
 
     // The insertion shouldn't fail, because the map has room for every port that is checked.
-    let _ = REFUSED.insert(ifindex(ctx), refusal, 0);
+    let _ = REFUSED.insert(&ifindex(ctx), &refusal, 0);
 }

@@ -14,6 +14,7 @@ use network_types::icmp::Icmpv6Hdr;
 use network_types::ip::{IpProto, Ipv6Hdr};
 use weave_common::{Ipv6, MAX_SOURCE_IPS, PortSources};
 
+use crate::context::RawContext as _;
 use crate::maps::{self, count};
 use crate::packet::ifindex;
 
@@ -97,7 +98,7 @@ pub fn hides_advertisement(ctx: &TcContext, at: usize) -> bool {
 
     let payload_len = u16::from_be_bytes(ip.payload_len);
     // SAFETY: the pointer passed is the context of the running program.
-    unsafe { check_payload(ctx.skb.skb, at, ip.next, payload_len, false) != Verdict::Genuine }
+    unsafe { check_payload(ctx.raw(), at, ip.next, payload_len, false) != Verdict::Genuine }
 }
 
 #[inline(never)]
@@ -119,7 +120,7 @@ fn check(ctx: &TcContext, source: &PortSources, at: usize) -> Verdict {
 
     let payload_len = u16::from_be_bytes(ip.payload_len);
     // SAFETY: the pointer passed is the context of the running program.
-    unsafe { check_payload(ctx.skb.skb, at, ip.next, payload_len, unspecified) }
+    unsafe { check_payload(ctx.raw(), at, ip.next, payload_len, unspecified) }
 }
 
 /// Returns whether the container behind `port`, whose entry is `source`, may send from this
@@ -178,7 +179,8 @@ unsafe extern "C" fn check_payload(
     payload_len: u16,
     unspecified: bool,
 ) -> Verdict {
-    let ctx = TcContext::new(skb);
+    // SAFETY: the caller passes the program's context.
+    let ctx = unsafe { TcContext::from_raw(skb) };
     let mut at = at + Ipv6Hdr::LEN;
     let mut is_fragment = false;
     let end = match payload_len {
@@ -241,7 +243,8 @@ unsafe extern "C" fn check_icmp(
     unspecified: bool,
     is_fragment: bool,
 ) -> Verdict {
-    let ctx = &TcContext::new(skb);
+    // SAFETY: the caller passes the program's context.
+    let ctx = &unsafe { TcContext::from_raw(skb) };
     let port = ifindex(ctx);
     let (source, kind) = match (maps::source(port), ctx.load::<u8>(at)) {
         (Some(source), Ok(kind)) => (source, kind),

@@ -15,6 +15,7 @@ use network_types::ip::Ipv6Hdr;
 use weave_common::Ipv6;
 use weave_common::policy::ICMPV6;
 
+use crate::context::RawContext as _;
 use crate::maps::SUBSTITUTES;
 use crate::packet::{ETH_LEN, ETH_P_ARP, ETH_P_IPV6, ifindex, protocol, store_at};
 use crate::spoof_ipv6::{NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, ROUTER_SOLICITATION};
@@ -37,7 +38,7 @@ const ICMP: usize = ETH_LEN + Ipv6Hdr::LEN;
 pub fn apply(ctx: &TcContext) {
     // SAFETY: `ctx` is the context of the running program. `black_box` keeps the compiler from
     // removing the return value, which the verifier requires.
-    core::hint::black_box(unsafe { substitute_source(ctx.skb.skb) });
+    core::hint::black_box(unsafe { substitute_source(ctx.raw()) });
 }
 
 /// Restores the chosen address in a frame for a container. Frames that are redirected past the port
@@ -52,7 +53,7 @@ pub fn revert(ctx: &TcContext) {
 #[inline(always)]
 fn addresses(ctx: &TcContext) -> Option<&'static Pair> {
     // SAFETY: an element of a hash map stays valid while the program runs.
-    unsafe { SUBSTITUTES.get(ifindex(ctx)) }
+    unsafe { SUBSTITUTES.get(&ifindex(ctx)) }
 }
 
 /// Returns 1 if it has changed the frame. The function is global, so that the verifier checks it
@@ -63,7 +64,8 @@ fn addresses(ctx: &TcContext) -> Option<&'static Pair> {
 #[unsafe(no_mangle)]
 #[inline(never)]
 unsafe extern "C" fn substitute_source(skb: *mut __sk_buff) -> u32 {
-    let ctx = &TcContext::new(skb);
+    // SAFETY: the caller passes the program's context.
+    let ctx = &unsafe { TcContext::from_raw(skb) };
     let Some(Pair { chosen, substitute }) = addresses(ctx) else {
         return 0;
     };

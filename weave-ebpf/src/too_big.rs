@@ -14,6 +14,7 @@ use network_types::icmp::{Icmpv4Hdr, Icmpv4Type, Icmpv6Hdr, Icmpv6Type};
 use network_types::ip::{IpProto, Ipv4Hdr, Ipv6Hdr};
 use weave_common::{IPV6_MIN_MTU, NextHop};
 
+use crate::context::RawContext as _;
 use crate::maps::count;
 use crate::packet::{
     DONT_FRAGMENT, DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_NO_OPTIONS, checksum, checksum_add,
@@ -46,7 +47,7 @@ pub fn is_for_userspace(ctx: &TcContext, eth: &EthHdr, outer: usize, hop: &NextH
 #[inline(always)]
 pub fn packet_len(ctx: &TcContext, ether_type: u16, outer: usize) -> u32 {
     // SAFETY: the context pointer is valid while the program runs.
-    let gso_size = unsafe { (*ctx.skb.skb).gso_size };
+    let gso_size = unsafe { (*ctx.raw()).gso_size };
     if gso_size == 0 {
         ctx.len() - (outer + ETH_LEN) as u32
     } else {
@@ -153,7 +154,7 @@ fn quote<'a, T: Copy>(ctx: &TcContext, place: &'a mut MaybeUninit<T>) -> Option<
     // and all header types consist of integers.
     unsafe {
         let error = bpf_skb_load_bytes(
-            ctx.skb.skb.cast(),
+            ctx.raw().cast(),
             ETH_LEN as u32,
             place.as_mut_ptr().cast(),
             size,
@@ -166,7 +167,7 @@ fn quote<'a, T: Copy>(ctx: &TcContext, place: &'a mut MaybeUninit<T>) -> Option<
 #[inline(always)]
 fn resize(ctx: &TcContext, added: usize) -> bool {
     // SAFETY: the verifier checks the arguments of this BPF helper.
-    let error = unsafe { bpf_skb_change_tail(ctx.skb.skb, (ETH_LEN + QUOTED_LEN) as u32, 0) };
+    let error = unsafe { bpf_skb_change_tail(ctx.raw(), (ETH_LEN + QUOTED_LEN) as u32, 0) };
     let mode = bpf_adj_room_mode::BPF_ADJ_ROOM_MAC;
     error == 0 && ctx.adjust_room(added as i32, mode, 0).is_ok()
 }

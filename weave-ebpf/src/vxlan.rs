@@ -9,6 +9,7 @@ use network_types::eth::EthHdr;
 use weave_common::ecn::may_mark;
 use weave_common::{Config, Ipv6, NextHop, ROUTED, VXLAN_PRIORITY, ipv4_mapped};
 
+use crate::context::RawContext as _;
 use crate::esp::{self, Decrypted};
 use crate::maps::{config, count, count_received, peer, sender};
 use crate::packet::{
@@ -186,7 +187,7 @@ fn tunnel_key(ctx: &TcContext) -> Option<(bpf_tunnel_key, Ipv6)> {
     // SAFETY: `key` is valid for the size given. The kernel refuses if the packet has the other
     // family.
     let mut get = |flags| unsafe {
-        bpf_skb_get_tunnel_key(ctx.skb.skb, &mut key, encap::SHORT_KEY_LEN, flags) == 0
+        bpf_skb_get_tunnel_key(ctx.raw(), &mut key, encap::SHORT_KEY_LEN, flags) == 0
     };
 
     if get(0) {

@@ -95,6 +95,8 @@ fn command(compiler: &Compiler, linker: &Path) -> Command {
             "build",
             "--release",
             "--locked",
+            // Debian's compiler, for machines without rustup, is older than the project's.
+            "--ignore-rust-version",
             "-Z",
             "build-std=core",
             "--target",

@@ -3,11 +3,6 @@
 //! A packet passes if the rules allow a connection in its direction, or if it is a reply in a
 //! connection that the rules allow in the opposite direction. The evidence for such a connection is
 //! an entry in the flow table or, for incoming packets, one of the container's own sockets.
-#![expect(
-    clippy::needless_borrows_for_generic_args,
-    reason = "a copy of a key would need the stack"
-)]
-
 mod cache;
 mod flows;
 mod maps;
@@ -26,6 +21,7 @@ use weave_common::policy::{
     AddressIdentity, Direction, PortKey, PortRules, Settings, Verdict, mac_word, mark,
 };
 
+use crate::context::RawContext as _;
 use crate::maps::source;
 use crate::packet::{DROP, NEXT, eth, has_socket, ifindex, ingress_ifindex, priority};
 use crate::{aggregates, host_nat, spoof, spoof_ipv6};
@@ -67,7 +63,7 @@ pub fn is_enabled() -> bool {
 /// without the fast path.
 #[inline(always)]
 pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
-    let skb = ctx.skb.skb;
+    let skb = ctx.raw();
     let is_test = ifindex(ctx) == LOOPBACK;
     // SAFETY: the context pointer is valid while the program runs. The reads are volatile so that
     // the compiler doesn't select between the fields' addresses, which the verifier refuses.
@@ -164,7 +160,7 @@ fn role(settings: u64, ifindex: u32) -> Role {
     let bank = generation & 1;
     // SAFETY: the daemon does not change the bank in use.
     match POLICY_PORTS
-        .get_ptr(PortKey { bank, ifindex })
+        .get_ptr(&PortKey { bank, ifindex })
         .map(|port| unsafe { &*port })
     {
         Some(port) if port.is_secondary == 0 => Role::Primary,
@@ -194,7 +190,7 @@ fn settings() -> Option<u64> {
 #[inline(always)]
 fn verdict(ctx: &TcContext, settings: u64, port: u32, flags: u32) -> Verdict {
     // SAFETY: the pointer passed is the context of the running program.
-    bytemuck::cast(unsafe { policy_verdict(ctx.skb.skb, settings, port, flags) })
+    bytemuck::cast(unsafe { policy_verdict(ctx.raw(), settings, port, flags) })
 }
 
 /// Returns a [`Verdict`]. The function is global, so that the verifier checks it once and not at
@@ -232,7 +228,9 @@ unsafe extern "C" fn policy_verdict(
     scratch.is_trusted = flags & TRUSTED != 0;
     scratch.is_leaving = flags & LEAVING != 0;
 
-    set_verdict(&TcContext::new(skb), scratch, flags & REMEMBER != 0);
+    // SAFETY: the caller passes the program's context.
+    let ctx = unsafe { TcContext::from_raw(skb) };
+    set_verdict(&ctx, scratch, flags & REMEMBER != 0);
     bytemuck::cast(scratch.verdict)
 }
 
@@ -285,7 +283,7 @@ fn judge_membership(scratch: &mut Scratch) {
         bank: scratch.bank(),
         ifindex: scratch.packet.flow.ifindex,
     };
-    let may_be_sandbox = match POLICY_PORTS.get_ptr(key) {
+    let may_be_sandbox = match POLICY_PORTS.get_ptr(&key) {
         // SAFETY: the daemon does not change the bank in use.
         Some(port) => unsafe { (*port).is_sandbox != 0 },
         None => scratch.settings.flags & Settings::CLOSE_UNKNOWN != 0,
@@ -313,7 +311,7 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     // SAFETY: the daemon does not change the bank in use. The read is volatile because a plain copy
     // would compile to a loop over single bytes.
     match POLICY_PORTS
-        .get_ptr(key)
+        .get_ptr(&key)
         .map(|port| unsafe { port.read_volatile() })
     {
         Some(port) if port.rule_sets != [PortRules::OPEN; 2] => scratch.port = port,

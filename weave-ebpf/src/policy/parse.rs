@@ -10,6 +10,7 @@ use network_types::ip::{IpProto, Ipv4Hdr, Ipv6Hdr};
 use weave_common::policy::{Direction, Flow, ICMP, ICMPV6, SCTP, TCP, UDP, mac_word};
 use weave_common::{Ipv6, ipv4_mapped};
 
+use crate::context::RawContext as _;
 use crate::packet::{ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, eth};
 use crate::spoof_ipv6::{DESTINATION, FRAGMENT, HOP_BY_HOP, ROUTING};
 
@@ -118,7 +119,7 @@ impl Packet {
         let into = self.header.0.as_mut_ptr().cast();
         // SAFETY: callers pass at most the size of `header`; the kernel checks the frame's bounds.
         self.at + len <= self.end
-            && unsafe { bpf_skb_load_bytes(ctx.skb.skb.cast(), self.at, into, len) } == 0
+            && unsafe { bpf_skb_load_bytes(ctx.raw().cast(), self.at, into, len) } == 0
     }
 
     /// Orders a source and a destination as (local, remote).

@@ -14,8 +14,8 @@ const MAX_SAMPLES: u32 = 20;
 pub fn count(rule: u32) {
     increment(
         POLICY_DENIED
-            .get_ptr_mut(rule)
-            .or_else(|| POLICY_DENIED.get_ptr_mut(0)),
+            .get_ptr_mut(&rule)
+            .or_else(|| POLICY_DENIED.get_ptr_mut(&0)),
     );
 }
 
@@ -70,9 +70,9 @@ pub fn denial(scratch: &mut Scratch) {
 #[inline(always)]
 fn count_blocked(protocol: u8, port: u16) {
     let key = protocol_port(protocol, port);
-    increment(POLICY_BLOCKED.get_ptr_mut(key).or_else(|| {
-        let _ = POLICY_BLOCKED.insert(key, 0, BPF_NOEXIST.into());
-        let added = POLICY_BLOCKED.get_ptr_mut(key);
-        added.or_else(|| POLICY_BLOCKED.get_ptr_mut(protocol_port(protocol, 0)))
+    increment(POLICY_BLOCKED.get_ptr_mut(&key).or_else(|| {
+        let _ = POLICY_BLOCKED.insert(&key, &0, BPF_NOEXIST.into());
+        let added = POLICY_BLOCKED.get_ptr_mut(&key);
+        added.or_else(|| POLICY_BLOCKED.get_ptr_mut(&protocol_port(protocol, 0)))
     }));
 }

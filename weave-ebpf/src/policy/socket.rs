@@ -6,6 +6,7 @@ use aya_ebpf::programs::TcContext;
 use weave_common::policy::{TCP, UDP};
 
 use super::parse::Packet;
+use crate::context::RawContext as _;
 
 // Sizes of the two variants of `struct bpf_sock_tuple`, in bytes.
 const TUPLE_IPV4: u32 = 12;
@@ -50,7 +51,7 @@ pub fn find(ctx: &TcContext, packet: &Packet, netns_id: i32, tuple: &mut [u64; 5
         TUPLE_IPV4
     };
 
-    let skb = ctx.skb.skb.cast();
+    let skb = ctx.raw().cast();
     let tuple = tuple.as_mut_ptr().cast();
     // SAFETY: `tuple` has at least `size` bytes; each function releases the socket that it is
     // given.

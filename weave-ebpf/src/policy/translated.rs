@@ -46,7 +46,7 @@ pub fn mark(ctx: &TcContext, scratch: &Scratch, is_reply: bool) {
 fn sender(mac: [u8; 6]) -> Option<u32> {
     // SAFETY: reads an integer of the map.
     POLICY_SENDERS
-        .get_ptr(mac_word(mac))
+        .get_ptr(&mac_word(mac))
         .map(|port| unsafe { *port })
 }
 

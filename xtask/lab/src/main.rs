@@ -123,6 +123,8 @@ enum BenchCommand {
     /// Compare weave with a Docker bridge and Swarm's overlay: starts of containers, lookups, HTTP
     /// and TCP
     Docker(bench::docker::Arguments),
+    /// Compare `weave compose up` with plain Compose and with Swarm
+    Deploy(bench::deploy::Arguments),
     /// Measure weave and Nebula behind NAT routers: direct pairs, time until then, throughput
     Nat(bench::nat::Arguments),
     /// Measure WeaveDNS against dnsmasq: queries per second, latencies; table and
@@ -165,6 +167,7 @@ fn main() -> ExitCode {
             BenchCommand::Services(arguments) => bench::services::run(&arguments),
             BenchCommand::Proxy(arguments) => bench::proxy::run(&arguments),
             BenchCommand::Docker(arguments) => bench::docker::run(&arguments),
+            BenchCommand::Deploy(arguments) => bench::deploy::run(&arguments),
         },
         Task::Bench { arguments, .. } => bench::run(&arguments),
         Task::Sim(args) => sim::run(&args),

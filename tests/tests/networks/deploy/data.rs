@@ -25,6 +25,7 @@ for service in $all; do within h2 $service 'echo orders >/data/rows'; done
 place 'h1: [volume, directory, file, unnamed], h2: []'; refused '--new-volumes directory,file,unnamed,volume' up
 place 'h1: [volume], h2: [volume, directory, file, unnamed]'; refused 'volume on h1 would start without' up
 place 'h1: [volume, directory, file, unnamed]'; refused 'also runs on h2' up
+fails weave down; said 'may still run there'
 VOLUME=other place 'h2: [volume, directory, file, unnamed]'; refused 'which it no longer mounts' up
 
 place 'h1: [], h2: [volume, directory, file, unnamed]'

@@ -43,7 +43,11 @@ is "$(within h2 db 'cat /data/table /code/cache /code/main /code/settings; ls /c
 cd deploy; web=$(of h1 web); echo 3 >app/rules
 is "$(weave-ctl compose run --rm -T web busybox cat /app/rules </dev/null)" 3
 is "$(within h1 web 'cat /app/rules') $(of h1 web)" "2 $web"
-weave run --rm web sh -c 'exit 7' || is $status 7
+fails weave run --rm web sh -c 'exit 7'; is $status 7
+
+echo 3 >code/main; fails weave run --rm db true; said 'would reach db at once'
+is "$(within h2 db 'cat /code/main')" 2; echo 2 >code/main
+for verb in exec 'run --rm'; do is "$(TOKEN=mine weave-ctl compose $verb -T -e TOKEN web sh -c 'echo $TOKEN' </dev/null)" mine; done
 "#,
             r#"
 rm deploy/unused; commit
@@ -58,6 +62,9 @@ cd deploy; refused 'lacks the submodule' up
 mkdir -p ../wiki/code; cd ../wiki; export PROJECT=wiki
 printf 'services: {web: {<<: *box, volumes: ["./code:/code"]}}\nx-weave: {hosts: {h1: [web]}}\n' | project
 echo 1 | tee code/main code/table; weave up
+
+echo 2 >code/main; is "$(weave-ctl compose run --rm -T web busybox cat /code/main </dev/null)" 2
+is "$(within h1 web 'cat /code/main')" 1
 
 within h1 web 'echo >/code/cache'; echo 2 >code/main; weave up
 is "$(within h1 web 'cat /code/main')" 2

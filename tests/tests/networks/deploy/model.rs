@@ -133,6 +133,9 @@ kill $!
 while h1 'pgrep -f "compose.*logs -[f] one"'; do sleep 0.1; done
 
 weave down; is "$(h1 'docker ps -aq') $(h2 'docker ps -aq')" ''
+
+h2 'weave-ctl reset --force && weave-ctl init --no-restart' </dev/null
+refused 'not in the same cluster' up
 "#,
         ],
     );

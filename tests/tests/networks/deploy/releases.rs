@@ -1,5 +1,9 @@
 //! Releases that fail, are interrupted, are rolled back, or start beside the old one.
 
+use anyhow::ensure;
+use weave_tests::deploy::Workstation;
+use weave_tests::lab::Plan;
+
 use super::story;
 
 #[test]
@@ -8,7 +12,7 @@ fn a_failed_release_leaves_the_previous_one_serving() {
     const PROJECT: &str = r#"
 release() { echo $1 >page; project <<END
 services:
-  db: {<<: *box, image: ${DB:-box}, volumes: ['data:/data']}
+  db: {<<: *box, image: ${DB:-box}, volumes: ['data:/data'], deploy: {update_config: {order: start-first}}}
   web:
     <<: *box
     command: sh -c 'echo last words of $1; ${2:-exec sleep 1000}'
@@ -36,7 +40,7 @@ is "$(of h2 web)" "$second"
         // A database that has started on a new image doesn't go back.
         r#"
 h2 'docker import -c "ENV VERSION=2" image.tar db2'
-DB=db2 release crash 'exit 3'; fails weave up; said 'NOT downgraded: db'
+DB=db2 release crash 'exit 3'; fails weave up; said 'db stops before it starts again' 'NOT downgraded: db'
 serves two; is "$(within h2 db 'echo $VERSION')" 2
 
 rm page; weave rollback; said 'NOT downgraded: db'; serves one
@@ -57,31 +61,40 @@ weave up; wait $!; said 'Waiting for another command' 'h1: keep web'; serves thr
 #[test]
 #[ignore = "needs root, Compose 2"]
 fn the_next_deployment_finishes_one_that_was_cut_at_any_step() {
-    story(
-        "deploy-cut",
-        &[r#"
-release() { echo $1 | tee page code; project <<END
-x-box2: &healthy {<<: *box, healthcheck: {test: [CMD, 'true'], interval: 100ms}}
+    const FIRST: &str = r#"
+project <<'END'
+x-healthy: &healthy {<<: *box, image: db, healthcheck: {test: [CMD, 'true'], interval: 500ms}}
 services:
-  db: {<<: *healthy, build: ., image: db, volumes: [/data], container_name: database}
-  web: {<<: *healthy, image: db, volumes: ['./page:/page:ro'], deploy: {update_config: {order: start-first}}, depends_on: [db]}
+  db: {<<: *healthy, build: ., volumes: [/data], container_name: database}
+  web: {<<: *healthy, volumes: ['./page:/page:ro'], deploy: {update_config: {order: start-first}}, depends_on: [db]}
 x-weave: {hosts: {h1: [web], h2: [db]}}
 END
-}
-printf 'FROM box\nCOPY code /\n' >Dockerfile
-release 0; weave up; within h2 db 'echo kept >/data/file'
+printf 'FROM box\nCOPY page /code\n' >Dockerfile; echo 0 >page
+weave up; within h2 db 'echo kept >/data/file'
+"#;
+    const NEXT: &str = r#"
+echo $requests >page
+CUT=$requests weave up || { fails said 'is up'; weave up; }
 
-frames=0 is_cut=true
-while $is_cut; do
-    frames=$((frames + 1)); release $frames
-    if CUT=$frames weave up; then is_cut=false; else fails said 'is up'; weave up; fi
+is "$(within h1 web 'cat /page /code') $(within h2 db 'cat /code /data/file')" "$requests $requests $requests kept"
+is "$(h1 'docker ps -aq' | wc -l) $(h2 'docker ps -a --format {{.Names}}')" '1 database'
+"#;
 
-    is "$(within h1 web 'cat /page /code') $(within h2 db 'cat /code /data/file')" "$frames $frames $frames kept"
-    is "$(h1 'docker ps -aq' | wc -l) $(h2 'docker ps -a --format {{.Names}}')" '1 database'
-done
-test $frames -gt 10
-"#],
-    );
+    Plan::mesh(3).test("deploy-cut", |lab| {
+        let (workstation, _engines) = Workstation::with_servers(lab)?;
+        workstation.run(FIRST)?;
+
+        let mut requests = 1;
+        while workstation
+            .run(&format!("requests={requests}{NEXT}"))?
+            .contains("the connection has failed")
+        {
+            requests += 1;
+        }
+
+        ensure!(requests > 10, "a deployment was only cut {requests} times");
+        Ok(())
+    });
 }
 
 /// Deploys releases of one replica, of which every fourth is broken, under requests from both servers.

@@ -348,6 +348,15 @@ impl DaemonClient {
         }
     }
 
+    /// Returns whether this user is known to lack the right to change anything.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        let socket = self.run_dir.join(CONTROL_SOCKET);
+
+        nix::unistd::access(&socket, nix::unistd::AccessFlags::W_OK)
+            == Err(nix::errno::Errno::EACCES)
+    }
+
     /// Connects to the daemon, and checks that a local server runs as root.
     async fn connect(&self) -> Result<Box<dyn Stream>, RequestError> {
         if self.address.starts_with('/') {

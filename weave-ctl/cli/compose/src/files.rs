@@ -37,7 +37,7 @@ const MARKER: &str = "# Written by 'weave compose setup'. Checksum: ";
 /// Variables that tell Compose which files and services to use.
 const SETTINGS: [&str; 3] = [LIST, "COMPOSE_PATH_SEPARATOR", "COMPOSE_PROFILES"];
 
-/// The variables of [`SETTINGS`] that Compose has found in the env files.
+/// The variables that select files and services, as Compose has found them in the env files.
 #[derive(Clone, Debug, Default)]
 pub struct EnvFileSettings {
     pub(crate) values: BTreeMap<String, String>,

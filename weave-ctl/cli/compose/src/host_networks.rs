@@ -16,7 +16,7 @@ use crate::{Env, Failure, Outcome, TIMEOUT, engine};
 pub(crate) async fn report(env: &Env) -> Result<Report, Failure> {
     let answer = tokio::time::timeout(TIMEOUT, env.client().report()).await;
 
-    Ok(answer.map_err(|_| failure!("weave does not answer. Run 'weave doctor'."))??)
+    answer.map_err(|_| failure!("weave does not answer. Run 'weave doctor'."))?
 }
 
 pub(crate) async fn describe_host(report: &Report) -> Result<HostNetworking, Failure> {

@@ -72,6 +72,8 @@ impl Volume {
 pub(crate) struct Service {
     pub image: String,
     pub build: Option<Value>,
+    /// Set if the service is a program that Compose runs, and has no container.
+    pub provider: Option<Value>,
     pub container_name: String,
     pub hostname: String,
     pub depends_on: BTreeMap<String, Dependency>,
@@ -229,7 +231,10 @@ impl Project {
             ..
         } = &mut project;
         for service in services.values_mut() {
-            if service.networks.is_empty() && service.network_mode.is_empty() {
+            if service.networks.is_empty()
+                && service.network_mode.is_empty()
+                && service.provider.is_none()
+            {
                 service.networks.insert(DEFAULT.to_owned(), None);
             }
         }

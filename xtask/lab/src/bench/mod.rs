@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod cni;
 pub mod compare;
 pub mod control;
+pub mod deploy;
 pub mod dns;
 pub mod docker;
 pub mod instructions;

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weave_client::output::note;
+
 use super::data::{self, ServerData};
 use super::ledger::{Origin, Release};
 use super::protocol::Findings;
@@ -37,6 +39,37 @@ pub(super) fn no_server_is_dropped(project: &str, servers: &Servers) -> Outcome 
          If that is another stage of the project, give this one a name of its own with 'name:' or -p.",
         join(dropped.values().copied(), ", ")
     );
+}
+
+/// Fails if the servers that get services are not in one cluster.
+pub(super) fn servers_are_connected(source: &Source, servers: &Servers) -> Outcome {
+    let all = servers.all.iter();
+    let used: Vec<_> = all
+        .filter(|server| !source.hosts.0[server.host()].is_empty())
+        .collect();
+    let Some((first, others)) = used.split_first() else {
+        return Ok(());
+    };
+
+    for other in others {
+        let (one, two) = (first.host(), other.host());
+
+        if !first.survey.members.contains(&other.survey.machine)
+            && !other.survey.members.contains(&first.survey.machine)
+        {
+            bail!(
+                "{one} and {two} are not in the same cluster, so their services could not reach each other. Run 'weave reset' on {two}, and join it with 'weave invite' on an admin."
+            );
+        }
+        // A fix may have to be deployed during an outage.
+        if !first.survey.reachable.contains(&other.survey.machine) {
+            note(&format!(
+                "WARNING: {one} and {two} are not connected at present. Run 'weave doctor' on them."
+            ));
+        }
+    }
+
+    Ok(())
 }
 
 /// Fails if a service would start without its data.

@@ -10,7 +10,7 @@ use super::deployment::Deployment;
 use super::forward;
 use super::images::Renewal;
 use super::ledger::{FORMER, Release, ServerRecord};
-use super::protocol::{Request, ServerState};
+use super::protocol::{Change, Request, ServerState};
 use super::rollout::{Rollout, describe_spared};
 use super::servers::Servers;
 use super::source::{self, Source};
@@ -53,14 +53,13 @@ pub async fn up(selection: &ProjectSelection, request: &UpRequest) -> Outcome {
         source.possible_clients_of(name)
     }) {
         note(&format!(
-            "NOTE: {server} has another address now. Restart the clients that look a name up only once, as nginx does:\n  \
-             {} restart {}",
-            selection.command(),
-            join(&clients, " ")
+            "NOTE: {server} has another address now. If one of {} looks its name up only once, as nginx does, run '{} restart SERVICE'.",
+            join(&clients, ", "),
+            selection.command()
         ));
     }
 
-    confirm(source.name(), &rollout, &mut servers).await
+    confirm(source.name(), &rollout, &mut servers, &Services::new()).await
 }
 
 fn unchanged(failure: Failure) -> Failure {
@@ -74,6 +73,7 @@ async fn prepare(
     servers: &mut Servers,
     request: &UpRequest,
 ) -> Result<(Rollout, Option<Release>), Failure> {
+    checks::servers_are_connected(source, servers)?;
     checks::no_server_is_dropped(source.name(), servers)?;
 
     let mut bundle = source.bundle(|_, service| service.replicas() > 0).await?;
@@ -145,7 +145,7 @@ fn number_release(rollout: &mut Rollout, servers: &Servers) {
     let current = servers.ledger.current();
 
     (rollout.release.number, rollout.release.created) = match current {
-        Some(current) if !is_new && current.servers == rollout.release.servers => {
+        Some(current) if !is_new && current.placement() == rollout.release.placement() => {
             (current.number, current.created)
         }
         _ => (servers.ledger.last_number + 1, Timestamp::now().as_second()),
@@ -163,6 +163,23 @@ fn show(rollout: &Rollout, servers: &Servers) {
 
 /// Runs a rollout. If it fails, returns to the `previous` release.
 async fn carry_out(
+    rollout: &Rollout,
+    servers: &mut Servers,
+    previous: Option<Release>,
+) -> Result<Vec<ServerState>, Failure> {
+    const INTERRUPTED: u8 = 130;
+
+    tokio::select! {
+        biased;
+        _ = tokio::signal::ctrl_c() => Err(Failure::new(
+            INTERRUPTED,
+            "\nThe deployment is incomplete. Repeat this command to finish it, or run 'weave compose rollback' to undo it.",
+        )),
+        outcome = run_or_undo(rollout, servers, previous) => outcome,
+    }
+}
+
+async fn run_or_undo(
     rollout: &Rollout,
     servers: &mut Servers,
     previous: Option<Release>,
@@ -238,7 +255,12 @@ fn interrupted(failure: Failure) -> Failure {
 }
 
 /// Says that the project is up, unless a service that the release hasn't touched is not.
-async fn confirm(project: &str, rollout: &Rollout, servers: &mut Servers) -> Outcome {
+async fn confirm(
+    project: &str,
+    rollout: &Rollout,
+    servers: &mut Servers,
+    spared: &Services,
+) -> Outcome {
     let number = rollout.release.number;
 
     if let Err(failure) = rollout.await_ailing(servers).await {
@@ -248,8 +270,13 @@ async fn confirm(project: &str, rollout: &Rollout, servers: &mut Servers) -> Out
         );
     }
 
+    let exception = if spared.is_empty() {
+        String::new()
+    } else {
+        format!(", except for {}", join(spared, ", "))
+    };
     out(&format!(
-        "All servers run release {number}.\n{project} is up.\n"
+        "All servers run release {number}{exception}.\n{project} is up.\n"
     ));
     Ok(())
 }
@@ -275,7 +302,12 @@ pub async fn rollback(
     let planned = Rollout::plan_return(&mut servers, release, |name, service| {
         !service.is_built && !downgraded.contains(name)
     });
-    let (rollout, findings, spared) = planned.await.map_err(unchanged)?;
+    let (mut rollout, findings, spared) = planned.await.map_err(unchanged)?;
+    if !servers.ledger.is_down && servers.ledger.pending.is_none() {
+        // What the user has stopped stays so.
+        rollout.skip(|_, service| service.change == Change::Start && !service.is_running);
+    }
+
     checks::no_data_is_lost(&servers, &findings, new_volumes).map_err(unchanged)?;
     show(&rollout, &servers);
 
@@ -293,7 +325,7 @@ pub async fn rollback(
             join(&spared, ",")
         ));
     }
-    confirm(&project, &rollout, &mut servers).await
+    confirm(&project, &rollout, &mut servers, &spared).await
 }
 
 /// Connects to the listed servers and to those of the previous release, which it also returns.
@@ -347,6 +379,16 @@ pub async fn run(selection: &ProjectSelection, arguments: &[String]) -> Outcome 
     };
     let name = &arguments[position];
     let has_option = |option: &str| arguments[..position].iter().any(|word| word == option);
+
+    if let Some(mount) = forward::option_values(arguments, position, ["-v", "--volume"])
+        .iter()
+        .find(|mount| mount.starts_with('.'))
+    {
+        bail!(
+            "{} would be a path on the server, and nothing is copied for it. Pipe the file into 'run -T', or use an absolute path there.",
+            quoted(mount)
+        );
+    }
 
     let source = Source::resolve(selection, std::slice::from_ref(name)).await?;
     let mut servers = Servers::open(source.name(), &source.host_names()).await?;

@@ -3,6 +3,7 @@
 //! Depending on the command, those run it one after the other, interactively, or in parallel with
 //! merged output.
 
+use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _};
 use std::os::fd::OwnedFd;
 use std::process::Stdio;
@@ -13,9 +14,11 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use weave_client::output::{plain, try_out};
 
-use super::connection::{TerminalUse, agent_command, cannot_start, explain_end, is_ssh_failure};
+use super::connection::{
+    AgentConnection, TerminalUse, agent_command, cannot_start, explain_end, is_ssh_failure,
+};
 use super::frames::skip_to_greeting;
-use super::protocol::ForwardedCommand;
+use super::protocol::{ForwardedCommand, Request};
 use super::source;
 use crate::host_map::{HostMap, short_name};
 use crate::project::{join, quoted};
@@ -91,7 +94,7 @@ pub(super) async fn run_prepared(
         service_positions: service_positions("run", arguments),
         arguments: arguments.to_vec(),
         prepared: Some(prepared),
-        greets: false,
+        ..ForwardedCommand::default()
     };
 
     run_interactively(project, call).await
@@ -143,7 +146,7 @@ fn route(
 
     if let Some(unknown) = named().find(|name| !placed.contains(*name)) {
         bail!(
-            "No line of x-weave.hosts has {}, as a service with a profile needs too. They have: {}",
+            "x-weave.hosts lists no service {}. It has: {}",
             quoted(unknown),
             join(&placed, " ")
         );
@@ -160,6 +163,7 @@ fn route(
         verb: command.to_owned(),
         arguments: arguments.to_vec(),
         service_positions: positions.clone(),
+        listed: hosts.0.keys().cloned().collect(),
         ..ForwardedCommand::default()
     });
     Ok(calls.collect())
@@ -233,7 +237,46 @@ fn report(outcomes: impl Iterator<Item = Outcome>) -> Outcome {
     result
 }
 
-async fn run_interactively(project: &str, call: ForwardedCommand) -> Outcome {
+/// Returns the values of an option that precede the service's name. `names` are its short and its
+/// long form.
+pub(super) fn option_values<'a>(
+    arguments: &'a [String],
+    service_position: usize,
+    names: [&str; 2],
+) -> Vec<&'a str> {
+    let mut values = Vec::new();
+    let mut words = arguments[..service_position].iter();
+
+    while let Some(word) = words.next() {
+        if names.contains(&word.as_str()) {
+            values.extend(words.next().map(String::as_str));
+        } else if let Some((_, value)) = word
+            .split_once('=')
+            .filter(|(name, _)| names.contains(name))
+        {
+            values.push(value);
+        }
+    }
+
+    values
+}
+
+async fn run_interactively(project: &str, mut call: ForwardedCommand) -> Outcome {
+    // `-e NAME` means this machine's value.
+    let position = call.service_positions.first().copied().unwrap_or_default();
+    let names = option_values(&call.arguments, position, ["-e", "--env"])
+        .into_iter()
+        .filter(|name| !name.contains('='));
+    let variables: BTreeMap<_, _> = names
+        .filter_map(|name| Some((name.to_owned(), std::env::var(name).ok()?)))
+        .collect();
+
+    if !variables.is_empty() {
+        let mut connection =
+            AgentConnection::open(&call.host, project, TerminalUse::Prompts).await?;
+        call.stashed = Some(connection.call(&Request::Stash(variables)).await?);
+    }
+
     if !io::stdin().is_terminal() || !io::stdout().is_terminal() {
         return run_piped(project, call, Stdio::inherit()).await;
     }

@@ -107,6 +107,18 @@ impl Origin {
 }
 
 impl Release {
+    /// Returns the services of each server that has any.
+    pub fn placement(&self) -> BTreeMap<&MachineId, &Services> {
+        let servers = self
+            .servers
+            .iter()
+            .map(|(machine, server)| (machine, &server.services));
+
+        servers
+            .filter(|(_, services)| !services.is_empty())
+            .collect()
+    }
+
     pub fn services(&self) -> Services {
         let servers = self.servers.values();
 

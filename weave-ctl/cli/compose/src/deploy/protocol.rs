@@ -31,6 +31,10 @@ pub(super) enum Request {
     },
     Unlock,
 
+    /// Saves variables for a forwarded command, since other users can read a command line: the name of
+    /// the file.
+    Stash(BTreeMap<String, String>),
+
     /// Takes a share as the target: [`Findings`].
     Check(Box<CheckRequest>),
     /// Takes the share of an earlier release as the target, except that the `spared` services stay as
@@ -128,6 +132,8 @@ pub(super) struct Survey {
     pub ledger: Ledger,
     /// Members of the server's cluster that have not been revoked.
     pub members: BTreeSet<MachineId>,
+    /// Members that it is connected to, directly or not.
+    pub reachable: BTreeSet<MachineId>,
     /// Nicknames of the members on which the project has running containers.
     pub peers_with_containers: BTreeMap<MachineId, String>,
     /// Services that have containers.
@@ -262,6 +268,10 @@ pub(super) struct ForwardedCommand {
     pub service_positions: Vec<usize>,
     /// For `run`, the response to [`Request::PrepareRun`].
     pub prepared: Option<String>,
+    /// The response to [`Request::Stash`].
+    pub stashed: Option<String>,
+    /// All keys of `x-weave.hosts`.
+    pub listed: BTreeSet<String>,
     /// Whether the output starts with a greeting, so that a login shell's can be told from it.
     pub greets: bool,
 }

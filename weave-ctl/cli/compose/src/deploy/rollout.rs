@@ -97,7 +97,7 @@ impl Rollout {
         Ok((rollout, findings, spared.into_iter().flatten().collect()))
     }
 
-    fn skip(&mut self, is_skipped: impl Fn(&str, &ServicePlan) -> bool) {
+    pub fn skip(&mut self, is_skipped: impl Fn(&str, &ServicePlan) -> bool) {
         for plan in &mut self.plans {
             let skipped = plan
                 .services

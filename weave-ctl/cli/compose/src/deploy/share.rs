@@ -299,7 +299,7 @@ impl ServiceShare {
     /// Returns the ports of the host that the service needs.
     pub fn host_ports(&self) -> Vec<RangeInclusive<u16>> {
         if self.definition()["network_mode"] == "host" {
-            return vec![1..=u16::MAX];
+            return vec![RangeInclusive::new(1, u16::MAX)];
         }
 
         let ports = items(&self.definition()["ports"]);

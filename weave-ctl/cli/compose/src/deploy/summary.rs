@@ -94,7 +94,9 @@ pub(super) fn stale_clients(
     let mut stale = BTreeMap::new();
     for (server, present) in &addresses {
         let losing = plans.iter().filter(|plan| !keeps_addresses(plan, server));
-        let mut former = losing.filter_map(|plan| plan.addresses.get(*server)).flatten();
+        let mut former = losing
+            .filter_map(|plan| plan.addresses.get(*server))
+            .flatten();
         if former.all(|address| present.contains(address)) {
             continue;
         }
@@ -115,5 +117,6 @@ pub(super) fn stale_clients(
 fn keeps_addresses(plan: &ServerPlan, name: &str) -> bool {
     let service = plan.services.get(name);
 
-    !plan.has_outdated_networks && service.is_some_and(|service| !service.starts_first && service.change != Change::Scale)
+    !plan.has_outdated_networks
+        && service.is_some_and(|service| !service.starts_first && service.change != Change::Scale)
 }

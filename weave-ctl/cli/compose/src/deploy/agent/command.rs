@@ -1,5 +1,6 @@
 //! Runs a forwarded Compose command, such as `logs` or `down`, on a server.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::Stdio;
@@ -19,8 +20,8 @@ use crate::deploy::frames::GREETING;
 use crate::deploy::ledger::Ledger;
 use crate::deploy::protocol::ForwardedCommand;
 use crate::project::Services;
-use crate::saved::SavedProject;
-use crate::{Failure, Outcome, engine};
+use crate::saved::{self, SavedProject};
+use crate::{Failure, Outcome, cannot_change, engine};
 
 /// Options with which the output of `ps` is for a program.
 const SCRIPTED_OPTIONS: [&str; 4] = ["-q", "--quiet", "--format", "--services"];
@@ -68,6 +69,7 @@ async fn run_call(project: &str, call: &mut ForwardedCommand) -> Outcome {
         .filter_map(|position| call.arguments.get(*position).cloned())
         .collect();
 
+    let is_idle = containers.is_empty() && call.arguments.is_empty();
     let present: Services = containers
         .into_iter()
         .map(|container| container.service)
@@ -87,12 +89,23 @@ async fn run_call(project: &str, call: &mut ForwardedCommand) -> Outcome {
 
     match call.verb.as_str() {
         "logs" => run_until_input_ends(command).await,
+        "down" if is_idle => forget(&store, call, &requested),
         "down" => {
             exit_with(command.status().await.map_err(cannot_run)?.code())?;
             forget(&store, call, &requested)
         }
         _ => Err(cannot_run(command.as_std_mut().exec())),
     }
+}
+
+pub(super) fn stash(
+    project: &str,
+    variables: &BTreeMap<String, String>,
+) -> Result<String, Failure> {
+    let name = format!("variables-{}.json", std::process::id());
+
+    saved::write_private_json(&saved::create_directory(project)?.join(&name), variables)?;
+    Ok(name)
 }
 
 fn cannot_run(error: io::Error) -> Failure {
@@ -143,6 +156,12 @@ async fn compose_for(
         Some(share) => compose_with_model(&compose, &model, &share, &directories),
         None => compose_without_model(&compose),
     };
+
+    if let Some(name) = &call.stashed {
+        let path = saved::directory_of(project)?.join(name);
+        command.envs(saved::read_json::<BTreeMap<String, String>>(&path)?.unwrap_or_default());
+        std::fs::remove_file(&path).map_err(cannot_change(&path))?;
+    }
 
     command.arg(&call.verb);
     match call.verb.as_str() {
@@ -214,9 +233,25 @@ fn forget(store: &Store, call: &ForwardedCommand, named: &Services) -> Outcome {
         }
     });
 
-    ledger.is_down |= named.is_empty();
+    let servers = ledger.active().flat_map(|release| release.servers.values());
+    let missed: Vec<_> = servers
+        .filter(|server| !server.services.is_empty() && !call.listed.contains(&server.host))
+        .collect();
+    let missed = missed
+        .first()
+        .filter(|_| named.is_empty())
+        .map(|server| server.host.clone());
+
+    ledger.is_down |= named.is_empty() && missed.is_none();
     ledger.sequence += 1;
-    store.write_ledger(&ledger)
+    store.write_ledger(&ledger)?;
+
+    match missed.filter(|_| call.listed.last() == Some(&call.host)) {
+        Some(host) => bail!(
+            "The project was also deployed to {host}, which has no line in x-weave.hosts. It may still run there."
+        ),
+        None => Ok(()),
+    }
 }
 
 /// Runs a program, and terminates it when the client disconnects. Without a terminal, SSH signals a

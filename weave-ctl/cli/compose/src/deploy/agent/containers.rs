@@ -143,9 +143,7 @@ impl Agent<'_> {
             .args(services);
 
         let moved = self.point_names_at_target(self.services(services)).await?;
-        let outcome = self
-            .while_reporting(services, self.run_shown(command))
-            .await;
+        let outcome = self.while_reporting(services, run(command)).await;
 
         outcome.and(super::images::restore_names(moved).await)
     }
@@ -232,6 +230,12 @@ impl Agent<'_> {
         self.update_live_files(&self.target.services.keys().cloned().collect())?;
         self.containers = engine::containers(self.project).await?;
         self.settle_names(&self.containers).await?;
+        let built = self
+            .target
+            .managed()
+            .map(|(_, service)| service)
+            .filter(|service| service.is_built);
+        self.point_names_at_target(built).await?;
         self.release_networks().await?;
         self.verify(skipped)?;
 

@@ -124,6 +124,8 @@ impl Agent<'_> {
                 identity: image.identity,
             };
 
+            own.is_built = service.build.is_some();
+
             for (renamed, original) in rename_variables(&mut own.model) {
                 let values = compose.variables(files, [original.as_str()]).await?;
                 own.variables

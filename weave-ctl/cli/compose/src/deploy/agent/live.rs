@@ -18,8 +18,8 @@ use super::model::Directories;
 use super::store::Store;
 use crate::deploy::data::Presence;
 use crate::deploy::share::MountedTree;
-use crate::deploy::tree::{ContentHash, Tree, TreeEntry, resolve};
-use crate::project::Services;
+use crate::deploy::tree::{ContentHash, Tree, TreeEntry, resolve, spelled};
+use crate::project::{Services, quoted};
 use crate::{Failure, Outcome, cannot_change};
 
 /// Mode of a directory that Docker would create for a mount.
@@ -246,6 +246,14 @@ impl LiveFiles<'_> {
 }
 
 impl LiveChanges {
+    fn has_edits(&self) -> bool {
+        !self.deleted.is_empty()
+            || self
+                .entries
+                .values()
+                .any(|(_, needs_writing)| *needs_writing)
+    }
+
     /// Records what is about to be written, so that it counts as weave's after an interruption.
     fn announce(&self, manifest: &mut Manifest, directories: &Directories) {
         for (path, (entry, needs_writing)) in &self.entries {
@@ -392,6 +400,62 @@ impl Agent<'_> {
         Ok(Some(changes))
     }
 
+    /// Gives the container of `run` the target's live files, without changing what a running
+    /// container sees.
+    pub(super) fn provide_live_files(&mut self, run: &str) -> Outcome {
+        for (root, mount) in self.live_mounts() {
+            let path = self.directories.live(&root);
+            let mut running = self
+                .containers
+                .iter()
+                .filter(|container| container.state.is_running());
+            let viewer = running.find(|container| {
+                let mut sources = container.mounts.iter().map(|mount| &mount.source);
+                sources.any(|source| {
+                    source.starts_with(&path)
+                        || (path.starts_with(source)
+                            && source.starts_with(&self.directories.project))
+                })
+            });
+
+            let has_edits = self
+                .live_changes(&root, &mount)?
+                .is_some_and(|changes| changes.has_edits());
+            let (Some(viewer), Some(tree)) = (viewer.filter(|_| has_edits), &mount.tree) else {
+                continue;
+            };
+
+            if self.state.manifest.presence(&path, &root) == Presence::Data {
+                bail!(
+                    "Your edits in {} would reach {} at once, and a copy would lack what containers have written there. Mount code \
+                     with ':ro' and data separately, or run 'weave compose stop {1}' first.",
+                    quoted(&spelled(&root)),
+                    viewer.service
+                );
+            }
+
+            let copy = self
+                .store
+                .root
+                .join(format!("shares/{run}.{}", self.private_copies.len()));
+            self.store.unpack_to(tree, &copy)?;
+            self.say(&format!(
+                "The command gets its own copy of {}, which is kept for a day: {}",
+                quoted(&spelled(&root)),
+                copy.display()
+            ));
+            self.private_copies.insert(root, copy);
+        }
+
+        self.update_live_files(
+            &self
+                .target
+                .managed()
+                .map(|(name, _)| name.clone())
+                .collect(),
+        )
+    }
+
     /// Updates the live paths that some services see. Their old containers see the new files at
     /// once, so this happens as late as possible.
     pub(super) fn update_live_files(&mut self, services: &Services) -> Outcome {
@@ -404,9 +468,10 @@ impl Agent<'_> {
             .collect();
 
         for (root, mount) in self.live_mounts() {
-            let is_seen = seen
-                .iter()
-                .any(|outer| self.directories.live(&root).starts_with(outer));
+            let is_seen = !self.private_copies.contains_key(&root)
+                && seen
+                    .iter()
+                    .any(|outer| self.directories.live(&root).starts_with(outer));
             let Some(changes) = is_seen
                 .then(|| self.live_changes(&root, &mount))
                 .transpose()?

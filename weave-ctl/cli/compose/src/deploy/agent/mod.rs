@@ -17,8 +17,9 @@ mod store;
 mod survey;
 mod waiting;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -169,6 +170,10 @@ struct Agent<'a> {
     is_target_recalled: bool,
     /// Whether the target is what ran before the first release.
     is_target_former: bool,
+    /// Copies of live paths that only the container of `run` sees.
+    private_copies: BTreeMap<PathBuf, PathBuf>,
+    /// IDs of the containers that were judged to have failed.
+    failed: BTreeSet<String>,
     /// `None` until it is needed.
     compose: Option<Compose>,
 }
@@ -193,6 +198,8 @@ impl<'a> Agent<'a> {
             is_target_former: false,
             ipam_driver: String::new(),
             given_images: BTreeSet::new(),
+            private_copies: BTreeMap::new(),
+            failed: BTreeSet::new(),
             compose: None,
         })
     }
@@ -208,6 +215,7 @@ impl<'a> Agent<'a> {
                 host,
                 waits,
             }) => reply(self.open(host, waits).await),
+            Some(Request::Stash(variables)) => reply(command::stash(self.project, &variables)),
             Some(Request::Unlock) => reply(Ok(self.lock.take().map(drop))),
             Some(request) if self.lock.is_some() => self.handle_locked(request, link).await,
             _ => bail!("weave has another version there than here. Install the same on both."),
@@ -216,7 +224,9 @@ impl<'a> Agent<'a> {
 
     async fn handle_locked(&mut self, request: Request, link: &mut Link) -> Result<Value, Failure> {
         match request {
-            Request::Open { .. } | Request::Unlock => bail!("The project is already open."),
+            Request::Open { .. } | Request::Unlock | Request::Stash(_) => {
+                bail!("The project is already open.")
+            }
 
             Request::Check(request) => reply(self.check(*request).await),
             Request::Recall {
@@ -309,19 +319,14 @@ impl<'a> Agent<'a> {
 
         self.prepare_target().await?;
         self.create_networks().await?;
-        self.update_live_files(
-            &self
-                .target
-                .managed()
-                .map(|(name, _)| name.clone())
-                .collect(),
-        )?;
 
         let name = format!(
             "{}{}",
             store::RUN_PREFIX,
             jiff::Timestamp::now().as_nanosecond()
         );
+        self.provide_live_files(&name)?;
+
         self.store.write_share(&name, &self.target)?;
         self.store
             .write_run_model(&name, &self.render(&self.target, true)?)?;

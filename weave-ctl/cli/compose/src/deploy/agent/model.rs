@@ -111,7 +111,10 @@ impl Agent<'_> {
                 None => self.directories.locate(&reference.path),
             };
 
-            reference.redirect(&mut model, &path.to_string_lossy());
+            let copy = reference
+                .in_project()
+                .and_then(|relative| self.private_copies.get(&relative));
+            reference.redirect(&mut model, &copy.unwrap_or(&path).to_string_lossy());
         }
 
         for (key, definition) in entries(&service.model["networks"]) {

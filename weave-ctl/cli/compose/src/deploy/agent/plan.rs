@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::Agent;
-use crate::deploy::data::{DataPlace, Presence};
+use crate::deploy::data::Presence;
 use crate::deploy::health::{Observation, Verdict, judge};
 use crate::deploy::protocol::{Change, Departure, ServerPlan, ServicePlan};
 use crate::deploy::share::{
@@ -64,6 +64,13 @@ impl Agent<'_> {
                 .services
                 .values()
                 .all(|service| service.change == Change::Keep && service.is_serving);
+
+        if self.ledger.releases.is_empty()
+            && !self.directories.is_in_store
+            && !self.is_target_recalled
+        {
+            plan.warnings.push(format!("The project is taken over in {}. From now on, don't run 'docker compose up' there.", self.directories.project.display()));
+        }
 
         plan.warnings.extend(networks.warnings);
         Ok(plan)
@@ -288,28 +295,22 @@ impl Agent<'_> {
                 ) == Verdict::Ready
         };
 
-        let places: Vec<DataPlace> = self
-            .data_in_use(&containers)
-            .into_iter()
-            .map(|record| record.place)
-            .collect();
+        let mut has_data = false;
+        if change == Change::Update && !service.ignores_volumes() {
+            for record in self.data_in_use(&containers) {
+                has_data |= self.presence(&record.place).await? == Presence::Data;
+            }
+        }
         let has_other_image = containers
             .iter()
             .any(|container| container.image != service.image.id);
-        let mut swaps_image_over_data = false;
-        for place in places
-            .iter()
-            .filter(|_| change == Change::Update && has_other_image && !service.ignores_volumes())
-        {
-            swaps_image_over_data |= self.presence(place).await? == Presence::Data;
-        }
 
         let mut starts_first = service.asks_to_start_first()
             && change == Change::Update
             && is_running
             && !loses_network;
         if let Some(obstacle) = self
-            .obstacle_to_overlap(name, service, &places)
+            .obstacle_to_overlap(name, service, has_data)
             .filter(|_| starts_first)
         {
             warnings.push(format!(
@@ -327,7 +328,7 @@ impl Agent<'_> {
             starts_first,
             is_running,
             is_serving: !containers.is_empty() && containers.iter().all(is_serving),
-            swaps_image_over_data,
+            swaps_image_over_data: has_data && has_other_image,
         })
     }
 
@@ -335,7 +336,7 @@ impl Agent<'_> {
         &self,
         name: &str,
         service: &ServiceShare,
-        places: &[DataPlace],
+        has_data: bool,
     ) -> Option<&'static str> {
         if self
             .target
@@ -344,13 +345,10 @@ impl Agent<'_> {
             .any(|other| other.lenders().any(|lender| lender == name))
         {
             Some("another service shares its container")
-        } else if !service.ignores_volumes()
-            && places
-                .iter()
-                .any(|place| matches!(place, DataPlace::Anonymous(_)))
-        {
+        } else if has_data {
+            // Two database servers on one directory destroy it.
             Some(
-                "a second container would not get its unnamed volume; name that, or add the label weave.volumes=ignore",
+                "two containers would write to its data. If they may, give it the label weave.volumes=ignore",
             )
         } else {
             service.obstacle_to_overlap()

@@ -308,7 +308,7 @@ impl Store {
                 Err(_) => stem == INSTALLED || age.is_none_or(|age| age < RUN_LIFETIME),
             };
             if !is_needed {
-                fs::remove_file(&path).map_err(cannot_change(&path))?;
+                discard(&path)?;
             }
         }
 
@@ -335,14 +335,7 @@ impl Store {
                 .iter()
                 .filter(|(name, _)| !needed.contains(name))
             {
-                // A part of a snapshot must never be taken for the whole.
-                let doomed = path.with_extension(format!("old{}", std::process::id()));
-
-                match fs::rename(path, &doomed).and_then(|()| remove_tree(&doomed)) {
-                    // What another user has unpacked waits for that user's next deployment.
-                    Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
-                    removed => removed.map_err(cannot_change(path))?,
-                }
+                discard(path)?;
             }
         }
 
@@ -377,6 +370,18 @@ async fn receive_file(path: &Path, link: &mut Link) -> Result<ContentHash, Failu
     }
 
     Ok(hasher.into())
+}
+
+/// Removes something that is no longer needed. What another user has made waits for that user's next
+/// deployment.
+fn discard(path: &Path) -> Outcome {
+    // A part of a snapshot must never be taken for the whole.
+    let doomed = path.with_extension(format!("old{}", std::process::id()));
+
+    match fs::rename(path, &doomed).and_then(|()| remove_tree(&doomed)) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
+        removed => removed.map_err(cannot_change(path)),
+    }
 }
 
 /// Removes a file or a directory, even one that lacks write permission.

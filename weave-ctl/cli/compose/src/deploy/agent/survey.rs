@@ -24,6 +24,10 @@ const ANONYMOUS_NAME_LENGTH: usize = 64;
 
 impl Agent<'_> {
     pub(super) async fn open(&mut self, host: String, waits: bool) -> Result<Opening, Failure> {
+        if self.env.client().is_read_only() {
+            bail!("Your user there may not change weave's networks. Add it to the group weave.");
+        }
+
         self.host = host;
         self.lock = self.store.lock(waits).await?;
 
@@ -54,6 +58,12 @@ impl Agent<'_> {
             architecture,
             ledger: self.ledger.clone(),
             members: members(&report),
+            reachable: report
+                .router
+                .peers
+                .iter()
+                .map(|peer| MachineId(peer.name.clone()))
+                .collect(),
             peers_with_containers: peers_with_containers(&report, self.project),
             services: self
                 .containers
@@ -240,7 +250,9 @@ impl Agent<'_> {
     async fn find_data(&self, mut places: BTreeSet<DataPlace>) -> Result<Findings, Failure> {
         let in_use = self.data_in_use(&self.containers);
         let services = self.target.managed();
-        let services: BTreeMap<_, _> = services.map(|(name, service)| (name.clone(), self.data_of(service))).collect();
+        let services: BTreeMap<_, _> = services
+            .map(|(name, service)| (name.clone(), self.data_of(service)))
+            .collect();
 
         places.extend(in_use.iter().map(|record| record.place.clone()));
         places.extend(services.values().flat_map(|data| data.local.clone()));
@@ -266,7 +278,8 @@ impl Agent<'_> {
         for (place, _) in service.mounts() {
             if let DataPlace::Path(path) = place {
                 let located = self.directories.locate(&path);
-                data.mounted.insert(DataPlace::Path(located.display().to_string()));
+                data.mounted
+                    .insert(DataPlace::Path(located.display().to_string()));
             }
         }
 

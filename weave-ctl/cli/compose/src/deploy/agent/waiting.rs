@@ -21,7 +21,7 @@ const LOG_LINES: &str = "20";
 
 impl Agent<'_> {
     /// Waits until the target's containers of some services are ready, all at the same time.
-    pub(super) async fn await_ready(&self, services: &Services, pause: Duration) -> Outcome {
+    pub(super) async fn await_ready(&mut self, services: &Services, pause: Duration) -> Outcome {
         let start = Instant::now();
         let mut next_report = FIRST_REPORT;
         let mut initial_restarts = BTreeMap::new();
@@ -50,12 +50,18 @@ impl Agent<'_> {
 
                 match judge(container, self.lifetime(&container.service), pause, seen) {
                     Verdict::Ready => {}
+                    Verdict::Undecided if self.failed.contains(&container.id) => {
+                        bail!("{} has failed.", container.service)
+                    }
                     Verdict::Undecided => drop(undecided.insert(container.service.clone())),
-                    Verdict::Failed(problem) => bail!(
-                        "{} {problem}.{}",
-                        container.service,
-                        last_lines(container).await
-                    ),
+                    Verdict::Failed(problem) => {
+                        self.failed.insert(container.id.clone());
+                        bail!(
+                            "{} {problem}.{}",
+                            container.service,
+                            last_lines(container).await
+                        );
+                    }
                 }
             }
 

@@ -236,6 +236,17 @@ impl Source {
             );
         }
 
+        if let Some((name, _)) = self
+            .selected
+            .services
+            .iter()
+            .find(|(_, service)| service.provider.is_some())
+        {
+            bail!(
+                "{name} has a provider, and a release can only consist of containers. Give it a profile, or use 'weave compose setup'."
+            );
+        }
+
         self.warnings.extend(warnings);
         Ok(())
     }
