@@ -50,6 +50,9 @@ enum Action {
     Setup(SetupArgs),
     /// Remove what setup has written
     Undo(ProjectArgs),
+    /// Commands of Compose that people type out of habit
+    #[command(hide = true, aliases = ["config", "create", "start"])]
+    Build(ForwardedArgs),
     /// Fail if a network has changed since setup; for Compose to run
     #[command(hide = true)]
     Check { project: String },
@@ -230,6 +233,11 @@ pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
         Action::Run(after) => deploy::run(&args.project.selection(), &after.arguments).await?,
         Action::Serve { project, command } => {
             deploy::serve(&project, command.as_deref(), env).await?
+        }
+        Action::Build(_) => {
+            return Err(crate::usage::error(
+                "'weave compose up' builds, creates and starts what is needed, and '--dry-run' shows its plan. To see the resolved project, run 'docker compose config'",
+            ));
         }
         Action::Check { project } => weave_compose::check_networks(&project).await?,
         Action::Setup(after) => {

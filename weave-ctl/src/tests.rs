@@ -554,7 +554,7 @@ fn runnable(prefix: &str, parent: &clap::Command) -> Vec<(String, clap::Command)
 fn every_reading_command_takes_json() {
     let acting = words(
         "attach attach-bridge cni/install cni/uninstall compose/setup compose/undo \
-         compose/up compose/rollback compose/down compose/ps compose/logs compose/restart compose/stop compose/pull compose/exec compose/run compose/serve compose/check \
+         compose/up compose/rollback compose/down compose/ps compose/logs compose/restart compose/stop compose/pull compose/exec compose/run compose/serve compose/check compose/build \
          connect detach dns-add dns-remove expose forget grant hide init \
          join kube launch lock migrate move network/rm options/set options/unset password/change password/finish policy/apply \
          policy/delete prime recover reset restart revoke rmpeer run scope service/bind service/export service/import \

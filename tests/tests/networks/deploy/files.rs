@@ -20,11 +20,13 @@ END
 printf '%s\n' 'printf "\033[32mINFO\033[0m started\n"; exec sleep 1000' >app/serve.sh
 echo 1 | tee app/rules app/rules.new app/v1/page code/main code/old code/settings data/mine
 ln -s v1 app/current; ln -s missing app/broken; head -c 1M /dev/urandom >app/video
+chown -R 2000:2000 data code app/rules; chmod 600 app/rules
 echo data/ >.gitignore; (cd ..; commit)
 
 weave up; said 'start with an empty ./data' 'These stay here'
 is "$(within h1 web 'cat /conf/app.ini /app/current/page; readlink /app/broken')" 'settings 1 missing'
 is "$(within h2 db 'ls /data')" ''
+is "$(within h2 db 'stat -c %u /data /code/main') $(within h1 web 'stat -c %u /app/rules')" '2000 2000 2000'
 weave logs web; grep -x 'h1  web-1  | INFO started' "$OUT"
 "#,
             r#"
@@ -51,7 +53,7 @@ for verb in exec 'run --rm'; do is "$(TOKEN=mine weave-ctl compose $verb -T -e T
 "#,
             r#"
 rm deploy/unused; commit
-git sparse-checkout set --no-cone '/*' '!/conf/'; (cd deploy; refused 'sparse checkout lacks' up)
+chown -R 0:0 .; git sparse-checkout set --no-cone '/*' '!/conf/'; (cd deploy; refused 'sparse checkout lacks' up)
 git sparse-checkout disable; git rm -rq conf; (cd deploy; refused 'had ../conf, which this machine lacks' up)
 
 git update-index --add --cacheinfo "160000,$(git rev-parse HEAD),conf"; mkdir conf

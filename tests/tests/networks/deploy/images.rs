@@ -47,6 +47,26 @@ echo 'RUN ["/missing"]' >>Dockerfile; refused 'The build has failed' up
 rm ../code Dockerfile; h2 'docker image prune -f'; weave rollback
 is "$(within h1 web 'cat /app/code') $(within h2 worker 'cat /app/code')" 'four four'
 "#,
+            // An image that somebody else has made is used, and `run` before `up` leaves no half.
+            r#"
+mkdir ../wiki; cd ../wiki; export PROJECT=wiki; printf 'FROM box\nENV BY=us\n' >Dockerfile
+project <<'END'
+services:
+  db: *box
+  web: {<<: *box, image: vendor, build: ., depends_on: [db], command: '${COMMAND:-sleep 1000}', restart: on-failure:1}
+  seed: {image: box, command: sh -c 'echo >>/runs', profiles: [tools]}
+x-weave: {hosts: {h1: [db, web, seed]}}
+END
+h1 'docker import -c "ENV BY=vendor" image.tar vendor'
+weave run --rm web true; fails said 'wiki is up'
+COMMAND='busybox false' fails weave up; is "$(h1 'docker ps -aqf name=wiki-web')" ''
+
+weave up seed; weave up; is "$(within h1 web 'echo $BY')" vendor
+weave up --build; is "$(within h1 web 'echo $BY')" us
+
+weave rollback; is "$(within h1 web 'echo $BY')" vendor
+is "$(h1 'docker cp wiki-seed-1:/runs - | tar -xO | wc -l')" 1
+"#,
         ],
     );
 }

@@ -81,7 +81,8 @@ pub fn clear_screen() {
 
 /// Prints a line on standard error.
 pub fn note(line: &str) {
-    let _ = writeln!(io::stderr(), "{}", escaped(line, &[]));
+    // In one piece, because other processes may share the stream.
+    let _ = io::stderr().write_all(format!("{}\n", escaped(line, &[])).as_bytes());
 }
 
 /// Prints a line on standard error, but only for a person at a terminal.

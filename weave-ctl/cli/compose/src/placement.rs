@@ -251,7 +251,7 @@ impl Placement {
         };
 
         if tie.is_volume {
-            text += "\nIf the volume is shared storage, or each host can have its own copy, give them the label weave.volumes=ignore.";
+            text += "\nIf they only read it, mount it with ':ro'. If it is shared storage, or each host can have its own copy, give them the label weave.volumes=ignore.";
         }
 
         bail!("{text}");

@@ -471,6 +471,14 @@ impl Netlink {
     /// If the device is gone, or the kernel rejects the address.
     pub async fn add_address(&self, link: &Link, address: IpNetwork) -> Result<(), NetError> {
         let action = format!("add {address} to {}", link.name);
+        // The kernel would accept a group's address, from which no packet can come.
+        if address.ip().is_multicast() {
+            return Err(NetError::kernel(
+                action,
+                std::io::Error::from_raw_os_error(libc::EINVAL),
+            ));
+        }
+
         let message = Message::NewAddress(address_message(link, address));
         self.create(&action, message).await
     }

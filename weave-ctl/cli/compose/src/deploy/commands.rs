@@ -59,7 +59,12 @@ pub async fn up(selection: &ProjectSelection, request: &UpRequest) -> Outcome {
         ));
     }
 
-    confirm(source.name(), &rollout, &mut servers, &Services::new()).await
+    // The rest of the project may not be running.
+    let subject = match request.services.as_slice() {
+        [] => source.name().to_owned(),
+        named => format!("{} ({})", source.name(), join(named, ", ")),
+    };
+    confirm(&subject, &rollout, &mut servers, &Services::new()).await
 }
 
 fn unchanged(failure: Failure) -> Failure {
@@ -83,7 +88,7 @@ async fn prepare(
             .extend(source.unselected(&server.survey.services));
     }
 
-    let deployment = Deployment::check(source, bundle, servers, &request.new_volumes).await?;
+    let mut deployment = Deployment::check(source, bundle, servers, &request.new_volumes).await?;
     let mut previous = servers.ledger.current().cloned();
 
     if previous.is_none()
@@ -308,6 +313,17 @@ pub async fn rollback(
         rollout.skip(|_, service| service.change == Change::Start && !service.is_running);
     }
 
+    let mut services = rollout.plans.iter().flat_map(|plan| plan.services.values());
+    let is_futile = services.all(|service| service.change == Change::Keep)
+        && rollout.plans.iter().all(|plan| plan.leaving.is_empty());
+    if is_futile && !spared.is_empty() && servers.ledger.pending.is_none() {
+        bail!(
+            "{}\nTo downgrade all the same, add '--downgrade {}'.\nNothing has changed.",
+            describe_spared(&spared).trim_start(),
+            join(&spared, ",")
+        );
+    }
+
     checks::no_data_is_lost(&servers, &findings, new_volumes).map_err(unchanged)?;
     show(&rollout, &servers);
 
@@ -320,9 +336,8 @@ pub async fn rollback(
 
     if !spared.is_empty() {
         note(&format!(
-            "{}\nTo downgrade all the same, deploy the older image. Next time, use 'rollback --downgrade {}'.",
-            describe_spared(&spared).trim_start(),
-            join(&spared, ",")
+            "{}\nTo downgrade all the same, deploy the older image.",
+            describe_spared(&spared).trim_start()
         ));
     }
     confirm(&project, &rollout, &mut servers, &spared).await
@@ -449,7 +464,7 @@ pub async fn run(selection: &ProjectSelection, arguments: &[String]) -> Outcome 
         share.left_alone = &server.survey.services - &share.services.keys().cloned().collect();
     }
 
-    let deployment = Deployment::check(&source, bundle, &mut servers, &Services::new()).await?;
+    let mut deployment = Deployment::check(&source, bundle, &mut servers, &Services::new()).await?;
     deployment
         .stage(&mut servers, has_option("--build"), false)
         .await?;
@@ -484,7 +499,7 @@ pub async fn pull(selection: &ProjectSelection, arguments: &[String]) -> Outcome
     let pulled = servers.each(async |index, server| {
         for need in needs.iter().filter(|need| need.servers.contains(&index)) {
             match staging::pull(server, need, need.name.clone()).await {
-                Err(failure) if ignores_failures => failure.print(),
+                Err(failure) if ignores_failures || source.builds(&need.name) => failure.print(),
                 result => drop(result?),
             }
         }

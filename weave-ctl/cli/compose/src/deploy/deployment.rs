@@ -13,7 +13,7 @@ use super::protocol::{CheckRequest, Findings, Request};
 use super::rollout::Rollout;
 use super::servers::Servers;
 use super::source::{Bundle, Source};
-use super::staging::{ImageStaging, upload};
+use super::staging::{ImageStaging, pull, upload};
 use crate::Failure;
 use crate::project::Services;
 
@@ -121,11 +121,15 @@ impl<'a> Deployment<'a> {
 
     /// Builds, pulls and copies what the servers lack, and returns what then remains to be done.
     pub async fn stage(
-        &self,
+        &mut self,
         servers: &mut Servers,
         rebuilds: bool,
         is_dry_run: bool,
     ) -> Result<Rollout, Failure> {
+        if !rebuilds {
+            self.prefer_published_images(servers, is_dry_run).await;
+        }
+
         let contents = &self.bundle.contents;
         let rounds = images::in_rounds(self.image_needs(rebuilds), &self.bundle.recipes);
 
@@ -152,6 +156,58 @@ impl<'a> Deployment<'a> {
                 .await?;
         }
         Ok(rollout)
+    }
+
+    /// Drops the recipes of images that somebody else has made. Like Compose, weave uses such an image
+    /// if it is there, or if `pull_policy` asks for it.
+    async fn prefer_published_images(&mut self, servers: &mut Servers, is_dry_run: bool) {
+        let mut published = BTreeSet::new();
+
+        for (index, share) in self.bundle.shares.iter().enumerate() {
+            for (service, definition) in &share.services {
+                let name = definition.image_name();
+                let policy =
+                    self.source.selected.document["services"][service]["pull_policy"].as_str();
+                if !self.bundle.recipes.contains_key(name)
+                    || published.contains(name)
+                    || policy == Some("build")
+                {
+                    continue;
+                }
+
+                let is_missing = self
+                    .findings
+                    .iter()
+                    .all(|findings| !findings.images.contains_key(name));
+                if is_missing && !is_dry_run && policy.is_some_and(|policy| policy != "never") {
+                    let pulled = pull(
+                        &mut servers.all[index],
+                        &self.source.image_need(service),
+                        name.to_owned(),
+                    )
+                    .await;
+                    self.findings[index]
+                        .images
+                        .extend(pulled.map(|image| (name.to_owned(), image)));
+                }
+
+                let present: Vec<_> = self
+                    .findings
+                    .iter()
+                    .filter_map(|findings| findings.images.get(name))
+                    .collect();
+                if !present.is_empty() && present.iter().all(|image| image.built_for.is_none()) {
+                    note(&format!(
+                        "NOTE: The image {name} exists, and Compose has not built it, so it is used as it is. To build it, add --build."
+                    ));
+                    published.insert(name);
+                }
+            }
+        }
+
+        self.bundle
+            .recipes
+            .retain(|name, _| !published.contains(name.as_str()));
     }
 
     fn image_needs(&self, rebuilds: bool) -> BTreeMap<String, ImageNeed<'_>> {

@@ -223,8 +223,8 @@ pub(super) struct ServicePlan {
     pub is_running: bool,
     /// Whether all containers run now, and pass their health checks.
     pub is_serving: bool,
-    /// Whether the change gives another image to a container that has a writable volume.
-    pub swaps_image_over_data: bool,
+    /// The data that the change exposes to another image.
+    pub exposed_data: BTreeSet<DataPlace>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

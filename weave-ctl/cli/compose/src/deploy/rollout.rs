@@ -75,17 +75,9 @@ impl Rollout {
         let mut findings = servers.ask(|index| recall(&spared[index])).await?;
         let mut rollout = Self::plan(servers, release, &[]).await?;
 
-        // A new version may have converted its data, which the old one would then damage.
-        for (index, plan) in rollout.plans.iter().enumerate() {
-            for (name, service) in &plan.services {
-                if service.swaps_image_over_data
-                    && service.is_serving
-                    && !service.is_job
-                    && may_spare(name, service)
-                {
-                    spared[index].insert(name.clone());
-                }
-            }
+        for (plan, spared) in rollout.plans.iter().zip(&mut spared) {
+            *spared = upgraded_services(plan);
+            spared.retain(|name| may_spare(name, &plan.services[name]));
         }
 
         if spared.iter().any(|services| !services.is_empty()) {
@@ -301,7 +293,7 @@ impl Rollout {
     async fn restore(&self, servers: &mut Servers, previous: Release) -> Result<Services, Failure> {
         // A database may still be converting its data. How that ends decides whether it is spared.
         for (index, services) in
-            self.select(|service| service.swaps_image_over_data && !service.is_job)
+            self.select(|service| !service.exposed_data.is_empty() && !service.is_job)
         {
             for name in services {
                 let _ =
@@ -333,6 +325,28 @@ impl Rollout {
         rollout.complete(servers, &states).await?;
         Ok(spared)
     }
+}
+
+/// Returns the services that have started well on a newer image. That may have converted their data,
+/// which the older one would then damage.
+fn upgraded_services(plan: &ServerPlan) -> Services {
+    let services = || plan.services.iter().filter(|(_, service)| !service.is_job);
+
+    // Services that share data are parts of one application, and must have the same version.
+    let failed = services().filter(|(_, service)| !service.is_serving);
+    let doomed: BTreeSet<&DataPlace> = failed
+        .flat_map(|(_, service)| &service.exposed_data)
+        .collect();
+
+    let upgraded = services().filter(|(_, service)| {
+        let data = &service.exposed_data;
+        // In the project's own image, a path is code with caches in it, rather than a database.
+        let is_code =
+            service.is_built && data.iter().all(|place| matches!(place, DataPlace::Path(_)));
+
+        !data.is_empty() && !is_code && data.iter().all(|place| !doomed.contains(place))
+    });
+    upgraded.map(|(name, _)| name.clone()).collect()
 }
 
 /// Returns whether a service has a problem that the new release is not to blame for.
@@ -375,4 +389,29 @@ pub(super) fn describe_spared(spared: &Services) -> String {
         "\nNOT downgraded: {}. Each has a writable volume, and has started well on a newer image, which may have converted its data.",
         join(spared, ", ")
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn services_that_share_data_go_back_together() {
+        let service = |volume: &str, is_serving| ServicePlan {
+            exposed_data: [DataPlace::Volume(volume.to_owned())].into(),
+            is_serving,
+            ..ServicePlan::default()
+        };
+        let services = [
+            ("db", service("rows", true)),
+            ("backend", service("sites", false)),
+            ("frontend", service("sites", true)),
+        ];
+        let plan = ServerPlan {
+            services: services.map(|(name, plan)| (name.to_owned(), plan)).into(),
+            ..ServerPlan::default()
+        };
+
+        assert_eq!(upgraded_services(&plan), ["db".to_owned()].into());
+    }
 }

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use weave_docker::container::is_part_of_host;
 
 use super::data::{DataPlace, ServiceData};
-use super::tree::{ContentHash, resolve};
+use super::tree::{Access, ContentHash, resolve};
 use crate::project::{Dependency, Project, Service, Services, Volume, escape, unescape};
 use crate::{checksum, render};
 
@@ -133,8 +133,9 @@ pub(super) struct ServiceShare {
     pub depends_on: BTreeMap<String, Dependency>,
     /// Whether another service waits for this one to end.
     pub is_job: bool,
-    /// Whether the project builds the image.
-    pub is_built: bool,
+    /// Whether it was left alone by its release, and did not run then. It may be a job that must
+    /// not run again.
+    pub is_dormant: bool,
     /// End of the containers' names, which tells them from the replicas on other servers.
     pub name_suffix: String,
     /// Hash of the settings of the service's networks.
@@ -147,6 +148,8 @@ pub(super) struct ServiceShare {
 pub(super) struct PinnedImage {
     pub id: String,
     pub identity: String,
+    /// Whether the project has built it.
+    pub is_built: bool,
 }
 
 /// File or directory of the project that a service mounts.
@@ -154,8 +157,8 @@ pub(super) struct PinnedImage {
 pub(super) struct MountedTree {
     /// `None` if no content travels, because the deploying machine has none or withholds it.
     pub tree: Option<ContentHash>,
-    /// Mode of a directory that travels without content.
-    pub empty_mode: Option<u32>,
+    /// Set for a directory that travels without content.
+    pub empty: Option<Access>,
     /// Whether the server's copy has a life of its own, and so is updated in place. Otherwise each
     /// release mounts a snapshot that never changes.
     pub is_live: bool,

@@ -1,8 +1,9 @@
 //! Files as they travel: addressed by their content, so that a server is sent only what it lacks.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{File, Metadata, Permissions};
 use std::io::{self, BufRead as _, BufReader};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
@@ -52,9 +53,62 @@ pub(super) type Tree = BTreeMap<PathBuf, TreeEntry>;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum TreeEntry {
-    File { mode: u32, hash: ContentHash },
-    Directory { mode: u32 },
+    File { access: Access, hash: ContentHash },
+    Directory { access: Access },
     Link { target: PathBuf },
+}
+
+/// Who may use a file or a directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Access {
+    pub mode: u32,
+    /// IDs of the user and the group; `None` if they make no difference to a container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<(u32, u32)>,
+}
+
+impl Access {
+    /// As Docker creates a directory for a mount.
+    pub const DIRECTORY: Self = Self {
+        mode: 0o755,
+        owner: None,
+    };
+    pub const FILE: Self = Self {
+        mode: 0o644,
+        owner: None,
+    };
+
+    pub fn of(metadata: &Metadata) -> Self {
+        Self {
+            mode: metadata.mode() & 0o7777,
+            owner: Some((metadata.uid(), metadata.gid())),
+        }
+    }
+
+    /// Returns whether everybody may read and execute what the owner may.
+    pub fn is_public(self) -> bool {
+        (self.mode >> 6) & 0o5 & !self.mode == 0
+    }
+
+    /// Only root can give a file away, so those of another user stay that user's.
+    pub fn apply(self, file: &File) -> io::Result<()> {
+        if let Some((user, group)) = self.owner.filter(|_| nix::unistd::geteuid().is_root()) {
+            fchown(file, Some(user), Some(group))?;
+        }
+
+        file.set_permissions(Permissions::from_mode(self.mode))
+    }
+}
+
+/// Drops the owners that `is_irrelevant` accepts, so that a tree is the same in a colleague's checkout.
+pub(super) fn forget_owners(tree: &mut Tree, is_irrelevant: impl Fn(Access) -> bool) {
+    for entry in tree.values_mut() {
+        if let TreeEntry::File { access, .. } | TreeEntry::Directory { access } = entry
+            && is_irrelevant(*access)
+        {
+            access.owner = None;
+        }
+    }
 }
 
 impl TreeEntry {

@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use weave_docker::http::percent_encode;
+use weave_docker::placement::PROJECT_LABEL;
 
 use super::{find, get, text};
 use crate::{Failure, checksum};
@@ -34,6 +35,8 @@ pub(crate) struct Image {
     pub created: i64,
     /// References of the form `NAME@DIGEST` by which a registry has had it.
     pub digests: Vec<String>,
+    /// Project for which Compose has built it, if it has.
+    pub built_for: Option<String>,
     /// Paths at which it declares volumes.
     pub volumes: BTreeSet<String>,
 }
@@ -69,6 +72,9 @@ fn describe(details: &Value) -> Image {
     Image {
         id: text(&details["Id"]),
         identity: checksum(&content.to_string()),
+        built_for: details["Config"]["Labels"][PROJECT_LABEL]
+            .as_str()
+            .map(str::to_owned),
         created: created.map_or(0, Timestamp::as_second),
         digests: digests.map(text).collect(),
         volumes: volumes.map(|(path, _)| path.clone()).collect(),

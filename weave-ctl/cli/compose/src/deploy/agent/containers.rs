@@ -234,7 +234,7 @@ impl Agent<'_> {
             .target
             .managed()
             .map(|(_, service)| service)
-            .filter(|service| service.is_built);
+            .filter(|service| service.image.is_built);
         self.point_names_at_target(built).await?;
         self.release_networks().await?;
         self.verify(skipped)?;

@@ -122,9 +122,8 @@ impl Agent<'_> {
             own.image = PinnedImage {
                 id: image.id,
                 identity: image.identity,
+                is_built: service.build.is_some(),
             };
-
-            own.is_built = service.build.is_some();
 
             for (renamed, original) in rename_variables(&mut own.model) {
                 let values = compose.variables(files, [original.as_str()]).await?;

@@ -95,7 +95,7 @@ impl Agent<'_> {
         for (name, service) in by_name {
             if let Some(before) = tag(&service.image.id, name)
                 .await?
-                .filter(|_| !service.is_built)
+                .filter(|_| !service.image.is_built)
             {
                 moved.insert(name.to_owned(), before);
             }

@@ -4,12 +4,13 @@
 //! or a person, and is never replaced or deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, Permissions};
+use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
+use nix::fcntl::OFlag;
 use serde::{Deserialize, Serialize};
 use tempfile::{Builder, NamedTempFile};
 
@@ -18,12 +19,10 @@ use super::model::Directories;
 use super::store::Store;
 use crate::deploy::data::Presence;
 use crate::deploy::share::MountedTree;
-use crate::deploy::tree::{ContentHash, Tree, TreeEntry, resolve, spelled};
+use crate::deploy::tree::{Access, ContentHash, Tree, TreeEntry, resolve, spelled};
 use crate::project::{Services, quoted};
 use crate::{Failure, Outcome, cannot_change};
 
-/// Mode of a directory that Docker would create for a mount.
-const DEFAULT_MODE: u32 = 0o755;
 /// Bits that let the other members of Docker's group update a user's directory.
 const SHARED_BITS: u32 = 0o2070;
 
@@ -293,11 +292,14 @@ impl LiveChanges {
             };
             file.hashes = [hash].into();
 
-            if let TreeEntry::File { mode, .. } = entry
+            if let TreeEntry::File {
+                access: Access { mode, .. },
+                ..
+            } = entry
                 && file.mode.replace(*mode) != Some(*mode)
                 && path
                     .metadata()
-                    .is_ok_and(|present| present.permissions().mode() & 0o7777 != *mode)
+                    .is_ok_and(|present| Access::of(&present).mode != *mode)
             {
                 write_entry(&path, entry, store).map_err(cannot_change(&path))?;
             }
@@ -310,19 +312,27 @@ impl LiveChanges {
 /// Puts an entry in place atomically.
 fn write_entry(path: &Path, entry: &TreeEntry, store: &Store) -> io::Result<()> {
     let parent = path.parent().unwrap_or(path);
-    create_directory(parent, DEFAULT_MODE)?;
+    create_directory(parent, Access::DIRECTORY)?;
 
     match entry {
-        TreeEntry::Directory { mode } => create_directory(path, *mode),
+        TreeEntry::Directory { access } => create_directory(path, *access),
         TreeEntry::Link { target } => {
             let link = Builder::new().make_in(parent, |draft| symlink(target, draft))?;
             Ok(link.persist(path)?)
         }
-        TreeEntry::File { mode, hash } => {
+        TreeEntry::File { access, hash } => {
             let mut file = NamedTempFile::new_in(parent)?;
             io::copy(&mut fs::File::open(store.blob(hash))?, file.as_file_mut())?;
-            file.as_file()
-                .set_permissions(Permissions::from_mode(*mode))?;
+
+            // An owner that a container or an admin has chosen stays.
+            let present = path
+                .symlink_metadata()
+                .ok()
+                .filter(|file| file.is_file() && file.uid() != 0);
+            let owner = present
+                .and_then(|file| Access::of(&file).owner)
+                .or(access.owner);
+            Access { owner, ..*access }.apply(file.as_file())?;
 
             // Docker creates a directory for a mount whose file was missing.
             let _ = fs::remove_dir(path);
@@ -331,19 +341,25 @@ fn write_entry(path: &Path, entry: &TreeEntry, store: &Store) -> io::Result<()> 
     }
 }
 
-fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
+fn create_directory(path: &Path, mut access: Access) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
     }
-    create_directory(path.parent().unwrap_or(path), DEFAULT_MODE)?;
+    create_directory(path.parent().unwrap_or(path), Access::DIRECTORY)?;
 
-    let shared = if nix::unistd::geteuid().is_root() {
-        0
-    } else {
-        SHARED_BITS
-    };
+    if !nix::unistd::geteuid().is_root() {
+        access.mode |= SHARED_BITS;
+    }
     fs::create_dir(path)?;
-    fs::set_permissions(path, Permissions::from_mode(mode | shared))
+
+    // A container may write to the parent, and so replace the directory with a link.
+    let flags = OFlag::O_NOFOLLOW | OFlag::O_DIRECTORY;
+    access.apply(
+        &fs::File::options()
+            .read(true)
+            .custom_flags(flags.bits())
+            .open(path)?,
+    )
 }
 
 impl Agent<'_> {
@@ -371,8 +387,8 @@ impl Agent<'_> {
         let tree = match &mount.tree {
             Some(hash) => self.store.tree(hash)?,
             None if is_missing || (mount.is_vetted && !mount.is_file) => {
-                let mode = mount.empty_mode.unwrap_or(DEFAULT_MODE);
-                Tree::from([(PathBuf::new(), TreeEntry::Directory { mode })])
+                let access = mount.empty.unwrap_or(Access::DIRECTORY);
+                Tree::from([(PathBuf::new(), TreeEntry::Directory { access })])
             }
             None => return Ok(None),
         };

@@ -85,6 +85,7 @@ impl Agent<'_> {
                 service.image = PinnedImage {
                     id: image.id.clone(),
                     identity: image.identity.clone(),
+                    is_built: self.state.builds.values().any(|id| *id == image.id),
                 };
             }
         }
@@ -166,7 +167,7 @@ impl Agent<'_> {
 
     /// Fails if the deploying machine lacks a path that has to come from there.
     fn check_complete(&self, relative: &Path, mount: &MountedTree) -> Outcome {
-        if mount.tree.is_some() || mount.empty_mode.is_some() {
+        if mount.tree.is_some() || mount.empty.is_some() {
             return Ok(());
         }
 
@@ -295,10 +296,12 @@ impl Agent<'_> {
                 ) == Verdict::Ready
         };
 
-        let mut has_data = false;
+        let mut data = BTreeSet::new();
         if change == Change::Update && !service.ignores_volumes() {
             for record in self.data_in_use(&containers) {
-                has_data |= self.presence(&record.place).await? == Presence::Data;
+                if self.presence(&record.place).await? == Presence::Data {
+                    data.insert(record.place);
+                }
             }
         }
         let has_other_image = containers
@@ -310,7 +313,7 @@ impl Agent<'_> {
             && is_running
             && !loses_network;
         if let Some(obstacle) = self
-            .obstacle_to_overlap(name, service, has_data)
+            .obstacle_to_overlap(name, service, !data.is_empty())
             .filter(|_| starts_first)
         {
             warnings.push(format!(
@@ -324,11 +327,15 @@ impl Agent<'_> {
             depends_on: service.depends_on.clone(),
             is_unchanged: self.current.revision(name) == self.target.revision(name),
             is_job: service.is_job,
-            is_built: service.is_built,
+            is_built: service.image.is_built,
             starts_first,
             is_running,
             is_serving: !containers.is_empty() && containers.iter().all(is_serving),
-            swaps_image_over_data: has_data && has_other_image,
+            exposed_data: if has_other_image {
+                data
+            } else {
+                BTreeSet::new()
+            },
         })
     }
 
@@ -392,7 +399,7 @@ impl Agent<'_> {
                 && self.target.outline["services"][name].is_object()
             {
                 plan.warnings.push(format!(
-                    "{name} still runs here, so a copy of its data would be out of date."
+                    "{name} still runs here. If you have copied its data, that copy is out of date."
                 ));
             }
         }

@@ -258,9 +258,10 @@ impl Store {
         }
 
         for (relative, entry) in tree.iter().rev() {
-            if let TreeEntry::Directory { mode } | TreeEntry::File { mode, .. } = entry {
+            if let TreeEntry::Directory { access } | TreeEntry::File { access, .. } = entry {
                 let path = resolve(root, relative);
-                fs::set_permissions(&path, Permissions::from_mode(*mode))
+                File::open(&path)
+                    .and_then(|file| access.apply(&file))
                     .map_err(cannot_change(&path))?;
             }
         }

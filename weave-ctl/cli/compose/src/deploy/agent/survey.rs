@@ -120,13 +120,26 @@ impl Agent<'_> {
                 .for_each(|mount| mount.tree = None);
         }
 
+        // Only what has containers can be left alone.
+        share.left_alone.retain(|name| {
+            self.containers
+                .iter()
+                .any(|container| container.service == *name)
+        });
         for name in &share.left_alone {
             let carried = self
                 .running_version(name)?
                 .or_else(|| self.current.services.get(name).cloned());
-            share
-                .services
-                .extend(carried.map(|service| (name.clone(), service)));
+            let is_dormant = !self.was_running.contains(name);
+            share.services.extend(carried.map(|service| {
+                (
+                    name.clone(),
+                    ServiceShare {
+                        is_dormant,
+                        ..service
+                    },
+                )
+            }));
         }
         self.target = share;
 
@@ -143,6 +156,14 @@ impl Agent<'_> {
             findings
                 .images
                 .extend(engine::image(&name).await?.map(|image| (name, image)));
+        }
+        // Not every builder labels its images.
+        for image in findings
+            .images
+            .values_mut()
+            .filter(|image| self.state.builds.values().any(|id| *id == image.id))
+        {
+            image.built_for = Some(self.project.to_owned());
         }
         for (inputs, id) in self
             .state
@@ -201,17 +222,25 @@ impl Agent<'_> {
             },
         };
 
-        // All that a share has is to run, even if its release had found it running. Containers
-        // without a revision were never weave's to change.
+        // What a release had found running is part of it. Containers without a revision were never
+        // weave's to change.
         let foreign = self
             .containers
             .iter()
             .filter(|container| container.label(REVISION_LABEL).is_none());
         let foreign: Services = foreign.map(|container| container.service.clone()).collect();
-        share.left_alone.extend(foreign);
+        share.left_alone = foreign;
         share
             .left_alone
             .retain(|name| !share.services.contains_key(name));
+
+        let dormant = share
+            .services
+            .iter()
+            .filter(|(_, service)| service.is_dormant);
+        share
+            .left_alone
+            .extend(dormant.map(|(name, _)| name.clone()));
 
         for name in spared {
             share.services.extend(

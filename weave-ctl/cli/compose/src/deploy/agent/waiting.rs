@@ -121,12 +121,16 @@ impl Agent<'_> {
 
 /// Quotes the end of a container's log, and its last health check. Each line follows a line feed.
 async fn last_lines(container: &ServiceContainer) -> String {
-    let mut log = String::new();
+    let mut lines: Vec<String> = Vec::new();
     let read = run_with(
         docker(["logs", "--tail", LOG_LINES, &container.id]),
-        |line| log += &format!("\n> {line}"),
+        |line| lines.push(format!("\n> {line}")),
     )
     .await;
+
+    // A container that keeps restarting repeats itself.
+    lines.dedup();
+    let log = lines.concat();
 
     let mut text = match read {
         Ok(()) if log.is_empty() => format!("\n{} has printed nothing.", container.service),

@@ -13,7 +13,7 @@ use super::git::Listing;
 use super::{Bundle, Source};
 use crate::deploy::protocol::Build;
 use crate::deploy::share::{entries, image_name, own_copies};
-use crate::deploy::tree::{ContentHash, Tree, TreeEntry, resolve};
+use crate::deploy::tree::{Access, Tree, TreeEntry, forget_owners, resolve};
 use crate::project::{Project, unescape};
 use crate::{Failure, Outcome, checksum};
 
@@ -125,7 +125,7 @@ impl Source {
             if let Some(path) = secret["file"].as_str() {
                 let path = self.reader.paths.locate(&unescape(path));
                 let tree = reader.contents.read_tree(&path, |_| Visit::Include)?;
-                reader.add_tree(&format!("/secrets/{key}/file"), &tree, "")?;
+                reader.add_tree(&format!("/secrets/{key}/file"), tree, "")?;
             }
         }
 
@@ -177,14 +177,25 @@ impl RecipeReader<'_> {
             files.push(("Dockerfile.dockerignore", own_ignore_file));
         }
 
-        let mut tree = Tree::from([(PathBuf::new(), TreeEntry::Directory { mode: 0o755 })]);
+        let mut tree = Tree::from([(
+            PathBuf::new(),
+            TreeEntry::Directory {
+                access: Access::DIRECTORY,
+            },
+        )]);
         for (name, path) in files {
             let hash = self.contents.add_file(&path)?;
-            tree.insert(name.into(), TreeEntry::File { mode: 0o644, hash });
+            tree.insert(
+                name.into(),
+                TreeEntry::File {
+                    access: Access::FILE,
+                    hash,
+                },
+            );
         }
 
         self.recipe.build.model["service"]["build"]["dockerfile"] = json!("");
-        self.add_tree(DOCKERFILE, &tree, "Dockerfile")?;
+        self.add_tree(DOCKERFILE, tree, "Dockerfile")?;
         read_text(path)
     }
 
@@ -221,12 +232,14 @@ impl RecipeReader<'_> {
             .contents
             .read_tree(directory, |path| ignore.visit(path))?;
 
-        self.add_tree(pointer, &tree, "")
+        self.add_tree(pointer, tree, "")
     }
 
     /// Lets a tree take the place of the path at `pointer`.
-    fn add_tree(&mut self, pointer: &str, tree: &Tree, path: &str) -> Outcome {
-        let hash: ContentHash = self.contents.add_tree(tree)?;
+    fn add_tree(&mut self, pointer: &str, mut tree: Tree, path: &str) -> Outcome {
+        // A builder gives all files to root.
+        forget_owners(&mut tree, |_| true);
+        let hash = self.contents.add_tree(&tree)?;
 
         self.recipe
             .build

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::io;
-use std::os::unix::fs::PermissionsExt as _;
+
 use std::path::{Path, PathBuf};
 
 use crate::Failure;
-use crate::deploy::tree::{ContentHash, Tree, TreeEntry, resolve};
+use crate::deploy::tree::{Access, ContentHash, Tree, TreeEntry, resolve};
 
 /// What to do with an entry of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +59,7 @@ impl Contents {
         tree: &mut Tree,
     ) -> Result<(), Failure> {
         let path = resolve(root, relative);
-        let mode = metadata.permissions().mode() & 0o7777;
+        let access = Access::of(metadata);
 
         let entry = if metadata.is_symlink() {
             TreeEntry::Link {
@@ -67,12 +67,12 @@ impl Contents {
             }
         } else if metadata.is_file() {
             TreeEntry::File {
-                mode,
+                access,
                 hash: self.add_file(&path)?,
             }
         } else if metadata.is_dir() {
             self.read_directory(root, relative, choose, tree)?;
-            TreeEntry::Directory { mode }
+            TreeEntry::Directory { access }
         } else {
             // Sockets, pipes and devices mean nothing on another machine.
             return Ok(());

@@ -271,9 +271,8 @@ impl Source {
             }
         }
 
-        for share in services.values_mut() {
-            share.is_built = self
-                .add_recipe(share.image_name(), &mut bundle, &[])
+        for share in services.values() {
+            self.add_recipe(share.image_name(), &mut bundle, &[])
                 .await?;
         }
 
@@ -385,7 +384,7 @@ impl Source {
 
             for name in selected.filter(|name| named.is_empty() || named.contains(name)) {
                 let need = self.image_need(name);
-                if self.builder_of(&need.name).is_none() {
+                if self.selected.document["services"][name]["image"].is_string() {
                     needs
                         .entry(need.name.clone())
                         .or_insert(need)
@@ -396,6 +395,10 @@ impl Source {
         }
 
         needs.into_values().collect()
+    }
+
+    pub fn builds(&self, image: &str) -> bool {
+        self.builder_of(image).is_some()
     }
 
     /// Returns the project and the service that build an image.

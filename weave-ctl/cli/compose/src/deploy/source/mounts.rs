@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::ErrorKind;
-use std::os::unix::fs::PermissionsExt as _;
+
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
@@ -16,7 +16,7 @@ use super::contents::{Visit, cannot_read};
 use super::git::Listing;
 use crate::Failure;
 use crate::deploy::share::{MountedTree, in_project, path_references};
-use crate::deploy::tree::{resolve, spelled};
+use crate::deploy::tree::{Access, forget_owners, resolve, spelled};
 use crate::project::Project;
 
 pub(super) struct MountReader<'a> {
@@ -121,9 +121,7 @@ impl<'a> MountReader<'a> {
         let is_data =
             mount.is_live && self.is_writable(&root) && (is_ignored || is_unreadable(&root));
         if is_data && (metadata.is_dir() || metadata.len() > 0) {
-            mount.empty_mode = metadata
-                .is_dir()
-                .then(|| metadata.permissions().mode() & 0o7777);
+            mount.empty = metadata.is_dir().then(|| Access::of(&metadata));
             if !is_empty_directory(&root) {
                 self.bundle.withheld.insert(relative.to_owned());
             }
@@ -132,7 +130,7 @@ impl<'a> MountReader<'a> {
 
         let mut withheld = Vec::new();
         let writable = &self.writable;
-        let tree = self.bundle.contents.read_tree(&root, |entry| {
+        let mut tree = self.bundle.contents.read_tree(&root, |entry| {
             let path = root.join(entry);
             let is_ignored = listing
                 .as_ref()
@@ -154,6 +152,8 @@ impl<'a> MountReader<'a> {
         self.bundle.withheld.extend(withheld);
 
         if !mount.is_live {
+            forget_owners(&mut tree, Access::is_public);
+
             let files = tree.iter().filter(|(_, entry)| entry.file_hash().is_some());
             let untracked = files.filter(|(entry, _)| match &listing {
                 Some(listing) => !listing.is_tracked(&resolve(&root, entry)),
@@ -165,7 +165,7 @@ impl<'a> MountReader<'a> {
         }
 
         if mount.is_live && metadata.is_dir() && tree.len() == 1 {
-            mount.empty_mode = Some(metadata.permissions().mode() & 0o7777);
+            mount.empty = Some(Access::of(&metadata));
         } else {
             mount.tree = Some(self.bundle.contents.add_tree(&tree)?);
         }
