@@ -1,4 +1,4 @@
-//! What travels of the project's files, and what stays as it is on a server.
+//! Mounted files: which are copied, and which stay as they are on a server.
 
 use super::story;
 
@@ -52,8 +52,8 @@ is "$(within h2 db 'cat /code/main')" 2; echo 2 >code/main
 for verb in exec 'run --rm'; do is "$(TOKEN=mine weave-ctl compose $verb -T -e TOKEN web sh -c 'echo $TOKEN' </dev/null)" mine; done
 "#,
             r#"
-rm deploy/unused; commit
-chown -R 0:0 .; git sparse-checkout set --no-cone '/*' '!/conf/'; (cd deploy; refused 'sparse checkout lacks' up)
+rm deploy/unused; chown -R 0:0 .; commit
+git sparse-checkout set --no-cone '/*' '!/conf/'; (cd deploy; refused 'sparse checkout lacks' up)
 git sparse-checkout disable; git rm -rq conf; (cd deploy; refused 'had ../conf, which this machine lacks' up)
 
 git update-index --add --cacheinfo "160000,$(git rev-parse HEAD),conf"; mkdir conf

@@ -74,7 +74,7 @@ weave up; within h2 db 'echo kept >/data/file'
 "#;
     const NEXT: &str = r#"
 echo $requests >page
-CUT=$requests weave up || { fails said 'is up'; weave up; }
+CUT=$requests weave up || { fails said 'is up'; weave up; echo was cut; }
 
 is "$(within h1 web 'cat /page /code') $(within h2 db 'cat /code /data/file')" "$requests $requests $requests kept"
 is "$(h1 'docker ps -aq' | wc -l) $(h2 'docker ps -a --format {{.Names}}')" '1 database'
@@ -87,7 +87,7 @@ is "$(h1 'docker ps -aq' | wc -l) $(h2 'docker ps -a --format {{.Names}}')" '1 d
         let mut requests = 1;
         while workstation
             .run(&format!("requests={requests}{NEXT}"))?
-            .contains("the connection has failed")
+            .contains("was cut")
         {
             requests += 1;
         }

@@ -18,7 +18,7 @@ use super::{checks, staging, summary};
 use crate::project::{Services, join, quoted};
 use crate::{Failure, Outcome, ProjectSelection};
 
-/// What the user asks of [`up`].
+/// Options of [`up`].
 #[derive(Clone, Debug, Default)]
 pub struct UpRequest {
     /// Services to deploy, with their dependencies. If there are none, all of the active profiles.

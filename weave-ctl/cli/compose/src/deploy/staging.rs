@@ -324,12 +324,13 @@ async fn call_with_logins<'a, T: serde::de::DeserializeOwned>(
     request: impl Fn(Logins) -> Request,
     images: impl IntoIterator<Item = &'a String>,
 ) -> Result<T, Failure> {
+    // Only its text tells a refusal from a build that fails by itself, and would fail again.
     const SIGNS_OF_REFUSAL: [&str; 5] = [
         "auth",
-        "denied",
+        "docker login",
+        "access denied",
         "forbidden",
         "toomanyrequests",
-        "not found",
     ];
 
     let failure = match connection.call(&request(Logins::new())).await {

@@ -62,7 +62,12 @@ impl Agent<'_> {
     /// Saves the containers that no release has made as a share. Returns whether a failed release
     /// has something to return to.
     pub(super) async fn adopt(&mut self) -> Result<bool, Failure> {
-        if let Some(share) = self.store.share(&FORMER.to_string())? {
+        // Once a deployment has replaced a container, only the saved share knows what it was.
+        let is_begun = self
+            .containers
+            .iter()
+            .any(|container| container.label(REVISION_LABEL).is_some());
+        if let Some(share) = self.store.share(&FORMER.to_string())?.filter(|_| is_begun) {
             return Ok(!share.services.is_empty());
         }
 

@@ -42,7 +42,7 @@ struct ManagedFile {
     mode: Option<u32>,
 }
 
-/// What exists at a path.
+/// Kind and content of the file at a path.
 #[derive(Debug, PartialEq, Eq)]
 enum Found {
     Nothing,
@@ -144,7 +144,7 @@ fn any_file(path: &Path, relative: &Path, test: &impl Fn(&Path, &Path) -> bool) 
 /// Difference between a tree and the live path that it is for. Paths are relative to the project.
 #[derive(Debug, Default)]
 pub(super) struct LiveChanges {
-    /// What is written, or already there, with whether it has to be written.
+    /// The tree's entries, each with whether it has to be written.
     entries: BTreeMap<PathBuf, (TreeEntry, bool)>,
     deleted: BTreeSet<PathBuf>,
     /// Entries that are not written, because the server has its own version of them.

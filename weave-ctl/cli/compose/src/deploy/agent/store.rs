@@ -1,4 +1,4 @@
-//! What deployments keep on a server, in a directory that only Docker's group may enter.
+//! A project's releases and files on a server, in a directory that only Docker's group may enter.
 //!
 //! | Path | Content |
 //! |---|---|
@@ -41,7 +41,7 @@ const DIRECTORY_MODE: u32 = 0o2770;
 const BLOB_MODE: u32 = 0o660;
 const LOCK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What one server remembers about a project, apart from its releases.
+/// A server's own state for a project, apart from its releases.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct HostState {
