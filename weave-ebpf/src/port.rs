@@ -1,9 +1,11 @@
 //! Program at a container's port: validates and forwards the frames that the container sends.
 
+use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
 use weave_common::MacEntry;
 use weave_common::policy::Direction;
 
+use crate::context::RawContext as _;
 use crate::maps::{config, count, mac, source};
 use crate::packet::{DROP, NEXT, OK, eth, ifindex, is_group, redirect, redirect_peer};
 use crate::shortcut::Cleared;
@@ -25,16 +27,12 @@ pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
         return DROP;
     }
 
-    let port = ifindex(ctx);
-    match source(port) {
-        Some(source) if !spoof::is_genuine(ctx, &eth, source) => {
-            spoof::record_refusal(ctx, &eth);
-            return DROP;
-        }
-        None if !spoof::is_plain(ctx, &eth) => return DROP,
-        _ => {}
+    // SAFETY: the pointer passed is the context of the running program.
+    if unsafe { check_source(ctx.raw()) } == 0 {
+        return DROP;
     }
 
+    let port = ifindex(ctx);
     if cleared.sender != port && !networks::admits(ctx, 0, port) {
         return networks::refuse(ctx, config, &eth);
     }
@@ -101,4 +99,29 @@ pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
             OK
         }
     }
+}
+
+/// Returns 1 if the frame's port may send from its source addresses. The function is global, so that
+/// the verifier checks it once.
+///
+/// # Safety
+/// `skb` is the context of the running program.
+#[unsafe(no_mangle)]
+#[inline(never)]
+unsafe extern "C" fn check_source(skb: *mut __sk_buff) -> u32 {
+    // SAFETY: the caller passes the program's context.
+    let ctx = &unsafe { TcContext::from_raw(skb) };
+    let Some(eth) = eth(ctx) else {
+        return 0;
+    };
+
+    let Some(source) = source(ifindex(ctx)) else {
+        return spoof::is_plain(ctx, &eth).into();
+    };
+
+    let is_genuine = spoof::is_genuine(ctx, &eth, source);
+    if !is_genuine {
+        spoof::record_refusal(ctx, &eth);
+    }
+    is_genuine.into()
 }
