@@ -55,8 +55,9 @@ pub(super) const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 40, 3, 1);
 pub(super) const BRIDGED: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 200);
 /// Address of a server on the internet.
 pub(super) const PUBLIC: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
-/// Address of the cloud's metadata service.
-pub(super) const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
+/// Stands for a cloud's metadata service. weave treats all link-local addresses alike, so this is
+/// not the real one, which a routing mistake could reach.
+pub(super) const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 7);
 /// Addresses that each host routes to its own [`Node::Lan`].
 pub(super) const OUTSIDE: [Ipv4Addr; 2] = [PUBLIC, METADATA];
 pub(super) const ALL_HOSTS: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 1);

@@ -96,7 +96,8 @@ pub(super) fn twin(ip: Ipv4Addr) -> Ipv6Addr {
         [0, ..] => Ipv6Addr::UNSPECIFIED,
         [10, ..] => implied_ipv6(ip),
         [127, ..] => Ipv6Addr::LOCALHOST,
-        _ if ip == METADATA => Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254),
+        // In the prefix of Amazon's metadata service, but not its address.
+        _ if ip == METADATA => Ipv6Addr::new(0xfd00, 0xec2, 0x77, 0, 0, 0, 0, 7),
         [169, 254, ..] => Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0),
         [172, 30, _, last] => Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, last.into()),
         [198, .., last] => Ipv6Addr::new(0x2001, 0xdb8, 0x198, 0, 0, 0, 0, last.into()),

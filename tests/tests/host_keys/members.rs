@@ -37,7 +37,7 @@ fn a_member_cannot_take_addresses_or_redirect_names() {
             "only an admin",
         )?;
 
-        for address in ["127.0.0.1", "169.254.169.254", "192.0.2.7", &victim] {
+        for address in ["127.0.0.1", "169.254.77.7", "192.0.2.7", &victim] {
             let output = member.weave(&["dns-add", address, "-h", "web.weave.local"])?;
             ensure!(
                 output

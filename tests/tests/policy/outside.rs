@@ -17,7 +17,9 @@ use weave_tests::process::{LIMIT, wait_for};
 pub(super) const SITE: &str = "198.18.0.1";
 /// Address of `other.example`.
 pub(super) const OTHER: &str = "198.18.0.2";
-pub(super) const METADATA: &str = "169.254.169.254";
+/// Stands for a cloud's metadata service. weave treats all link-local addresses alike, so this is
+/// not the real one, which a routing mistake could reach.
+pub(super) const METADATA: &str = "169.254.77.7";
 /// Address of `private.example.com`.
 pub(super) const PRIVATE: &str = "192.168.77.1";
 /// Time that the name server takes for each name below `slow.example.com`.
