@@ -2,15 +2,15 @@
 //! single thread, so that it takes little processor time from the daemon.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream};
 use std::os::fd::AsRawFd;
 use std::slice;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use socket2::{SockAddr, Socket, Type};
 
-/// Address of the daemon's HTTP API on each host.
+/// TCP address of the daemon's HTTP API on each host, which only reads.
 pub const CONTROL: &str = "127.0.0.1:6784";
 
 /// Headers of all requests. The first selects JSON for the report; some servers refuse POST
@@ -49,7 +49,7 @@ impl Request {
 /// # Errors
 /// Like [`run`], and if there is no response or its status is not a success.
 pub fn request(
-    address: SocketAddr,
+    address: impl Into<SockAddr>,
     method: &'static str,
     path: &str,
     limit: Duration,
@@ -74,7 +74,7 @@ pub fn request(
 ///
 /// # Errors
 /// As [`request`].
-pub fn get(address: SocketAddr, path: &str, limit: Duration) -> Result<String> {
+pub fn get(address: impl Into<SockAddr>, path: &str, limit: Duration) -> Result<String> {
     request(address, "GET", path, limit)
 }
 
@@ -106,14 +106,15 @@ pub struct LoadOutcome {
 /// # Errors
 /// If the daemon is not reachable, a response is not HTTP, or everything takes longer than `limit`.
 pub fn run(
-    address: SocketAddr,
+    address: impl Into<SockAddr>,
     scripts: &[Vec<Request>],
     limit: Duration,
     answered: &AtomicUsize,
 ) -> Result<LoadOutcome> {
+    let address = address.into();
     let mut clients = scripts
         .iter()
-        .map(|script| LoadClient::connect(address, script, limit))
+        .map(|script| LoadClient::connect(&address, script, limit))
         .collect::<Result<Vec<_>>>()?;
 
     let start = Instant::now();
@@ -151,7 +152,7 @@ pub fn run(
 /// One connection with its requests and responses.
 struct LoadClient<'a> {
     /// `None` after the last request, or when the daemon has closed the connection.
-    stream: Option<TcpStream>,
+    stream: Option<Socket>,
     script: &'a [Request],
     sent: Instant,
     received: Vec<u8>,
@@ -159,10 +160,15 @@ struct LoadClient<'a> {
 }
 
 impl<'a> LoadClient<'a> {
-    fn connect(address: SocketAddr, script: &'a [Request], limit: Duration) -> Result<Self> {
-        let stream = TcpStream::connect_timeout(&address, limit)
-            .with_context(|| format!("cannot reach {address}"))?;
-        stream.set_nodelay(true)?;
+    fn connect(address: &SockAddr, script: &'a [Request], limit: Duration) -> Result<Self> {
+        let stream = Socket::new(address.domain(), Type::STREAM, None)?;
+        let connected = if address.is_unix() {
+            stream.connect(address)
+        } else {
+            stream.set_tcp_nodelay(true)?;
+            stream.connect_timeout(address, limit)
+        };
+        connected.with_context(|| format!("cannot reach {address:?}"))?;
         stream.set_nonblocking(true)?;
         Ok(Self {
             stream: Some(stream),

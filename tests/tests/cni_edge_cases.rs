@@ -104,7 +104,9 @@ fn scripts_find_addresses_and_ports_by_the_id_of_the_container() {
             ensure!(found == addresses.join(" "), "{found}");
         }
 
-        host.sh(&format!("curl --fail -X DELETE 127.0.0.1:6784/ip/{id}"))?;
+        host.sh(&format!(
+            "curl --fail -X DELETE --unix-socket $WEAVE_RUN_DIR/control.sock weave/ip/{id}"
+        ))?;
         ensure!(!host.page("/ip")?.contains(id));
         Ok(())
     });

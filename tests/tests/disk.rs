@@ -7,8 +7,8 @@ use std::process::Command;
 use std::sync::atomic::AtomicUsize;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::lab::{Host, Lab, Plan, netns};
-use weave_tests::load::{self, CONTROL, Request, TimedResponse};
+use weave_tests::lab::{Host, Lab, Plan};
+use weave_tests::load::{self, Request, TimedResponse};
 use weave_tests::process::{self, LIMIT, wait_for};
 
 /// Small file system, mounted at a directory.
@@ -60,9 +60,7 @@ impl Drop for Disk {
 /// as an error.
 fn allocate(host: &Host, id: &str) -> Result<TimedResponse> {
     let script = [vec![Request::allocate(id)]];
-    let result = netns::inside(host.netns(), || {
-        load::run(CONTROL.parse()?, &script, LIMIT, &AtomicUsize::new(0))
-    });
+    let result = load::run(host.control_socket()?, &script, LIMIT, &AtomicUsize::new(0));
     result?
         .answers
         .into_iter()

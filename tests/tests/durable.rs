@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use weave_tests::lab::{Host, Lab, Plan, netns};
-use weave_tests::load::{self, CONTROL, LoadOutcome, Request};
+use weave_tests::lab::{Host, Lab, Plan};
+use weave_tests::load::{self, LoadOutcome, Request};
 use weave_tests::process::{self, LIMIT};
 
 const CLIENTS: usize = 16;
@@ -35,14 +35,10 @@ fn load_and_kill(host: &Host, round: usize) -> Result<LoadOutcome> {
         .map(|client| client_requests(round, client))
         .collect();
     let answered = AtomicUsize::new(0);
-    let address = CONTROL.parse()?;
+    let address = host.control_socket()?;
 
     std::thread::scope(|scope| {
-        let client = scope.spawn(|| {
-            netns::inside(host.netns(), || {
-                load::run(address, &scripts, LIMIT, &answered)
-            })
-        });
+        let client = scope.spawn(|| load::run(address, &scripts, LIMIT, &answered));
 
         let killed = process::wait_for_without_backoff("1000 answers", LIMIT, || {
             Ok((answered.load(Ordering::Relaxed) >= 1000).then_some(()))
@@ -67,8 +63,7 @@ fn parse_owner(owner: &Value) -> Option<(String, Vec<String>)> {
 
 /// Returns the allocated addresses of each owner, as the daemon reports them.
 fn owned(host: &Host) -> Result<BTreeMap<String, Vec<String>>> {
-    let address = CONTROL.parse()?;
-    let body = netns::inside(host.netns(), || load::get(address, "/ip", LIMIT))?;
+    let body = host.page("/ip")?;
     let body: Value = serde_json::from_str(&body)?;
     let owners = body["owned"].as_array().cloned().unwrap_or_default();
     owners

@@ -449,8 +449,8 @@ fn values_without_a_meaning_are_refused_with_the_reason() {
             "PUT name/x/0.0.0.0",
         ] {
             let answer = host.sh(&format!(
-                "curl -sS -X {}",
-                request.replace(' ', " 127.0.0.1:6784/")
+                "curl -sS --unix-socket $WEAVE_RUN_DIR/control.sock -X {}",
+                request.replace(' ', " weave/")
             ))?;
             ensure!(answer.contains("cannot be used: "), "{request}: {answer}");
         }

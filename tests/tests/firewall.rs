@@ -110,7 +110,7 @@ impl FirewalledContainers {
 
         host.weave(&["dns-add", &receivers[0].container.id(), "-h", NAME])?
             .ok()?;
-        let exposed = host.weave(&["expose"])?.ok()?.trim().to_owned();
+        let exposed = host.weave(&["expose", "--route"])?.ok()?.trim().to_owned();
 
         Ok(Self {
             receivers,

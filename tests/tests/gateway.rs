@@ -111,7 +111,7 @@ fn a_flush_of_the_firewall_leaves_open_only_what_is_exposed() {
         host.sh(&format!("weave-ctl service export eth0:8080 {web_ip}:{PORT}"))?;
         let for_service = port_at(bridge_address(host)?, PORT);
         let (guest, _, _guest) = serve(host, "guest", &["net:10.33.0.0/24"])?;
-        let exposed = host.sh("weave-ctl expose net:10.33.0.0/24")?.trim().parse()?;
+        let exposed = host.sh("weave-ctl expose --route net:10.33.0.0/24")?.trim().parse()?;
         reach(host.netns(), &on_lan(host, 8080)?, "web")?;
 
         // The firewall's own mark neither breaks the service nor counts as weave's.
@@ -175,7 +175,7 @@ fn an_exported_port_opens_nothing_else() {
         check_only_the_port()?;
 
         // `expose` opens the subnet, and `hide` leaves what the service needs.
-        host.weave(&["expose"])?.ok()?;
+        host.weave(&["expose", "--route"])?.ok()?;
         reach(lan.netns(), &port_at(db_ip, PORT), "db")?;
         reach(web.netns(), &on_lan(lan, PORT)?, "lan")?;
         check_status(host, "every machine with a route")?;
@@ -262,6 +262,38 @@ fn a_gateway_admits_outgoing_traffic_the_host_and_published_ports() {
 
 #[test]
 #[ignore = "needs root"]
+fn expose_opens_the_network_to_others_only_on_request_or_without_keys() {
+    for (plan, has_keys) in [(dual_stack(2), true), (dual_stack(2).without_keys(), false)] {
+        plan.test("gw-route", |lab| {
+            let (host, lan, _servers) = set_up(lab)?;
+            let (_db, ip, _server) = serve(host, "db", &[])?;
+            let (neighbour, _) = bridged(host, "br-0123456789ab", 18)?;
+            let db = port_at(ip, PORT);
+
+            for (command, is_open) in [
+                ("expose", !has_keys),
+                ("expose --route", true),
+                ("restart", true),
+                ("expose --without-masquerade; weave-ctl expose", !has_keys),
+                ("restart", !has_keys),
+            ] {
+                host.sh(&format!("weave-ctl {command}"))?;
+                reach(host.netns(), &db, "db")?;
+                for outsider in [lan.netns(), neighbour.netns()] {
+                    if is_open {
+                        reach(outsider, &db, "db")?;
+                    } else {
+                        check_closed(&[(outsider, &db)])?;
+                    }
+                }
+            }
+            Ok(())
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
 fn no_host_routes_between_subnets() {
     dual_stack(2).test("gw-subnets", |lab| {
         let (host, lan, _servers) = set_up(lab)?;
@@ -271,7 +303,10 @@ fn no_host_routes_between_subnets() {
             let (container, ip, server) = serve(host, name, &[subnet])?;
             set_gateway(
                 &container,
-                host.weave(&["expose", subnet])?.ok()?.trim().parse()?,
+                host.weave(&["expose", "--route", subnet])?
+                    .ok()?
+                    .trim()
+                    .parse()?,
             )?;
             reach(container.netns(), &on_lan(lan, PORT)?, "lan")?;
             reach(lan.netns(), &port_at(ip, PORT), name)?;
@@ -327,7 +362,7 @@ fn no_other_interface_of_a_container_leads_into_another_network() {
 
         let (db, db_ip, _db) = serve(host, "db", &[])?;
         let at_db = port_at(db_ip, PORT);
-        set_gateway(&db, host.sh("weave-ctl expose")?.trim().parse()?)?;
+        set_gateway(&db, host.sh("weave-ctl expose --route")?.trim().parse()?)?;
         let (plugged, at_plugged) = bridged(host, "docker_gwbridge", 18)?;
         let (web, at_web) = bridged(host, "br-app", 19)?;
         let _plugged = Server::start(plugged.netns(), PORT, "plugged")?;
@@ -407,7 +442,7 @@ fn a_local_user_cannot_send_from_the_address_of_a_container() {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let (_web, ip, _server) = serve(host, "web", &[])?;
-        host.weave(&["expose"])?.ok()?;
+        host.weave(&["expose", "--route"])?.ok()?;
 
         let send = |from: SocketAddr| {
             as_nobody(host, || {

@@ -490,7 +490,7 @@ fn strangers_cannot_fill_the_log() {
             })
         })?;
 
-        host.sh("curl -s '127.0.0.1:6784/report?format=%7B%7Bjunk[1-100]%7D%7D'")?;
+        host.sh("curl -s --unix-socket $WEAVE_RUN_DIR/control.sock 'weave/report?format=%7B%7Bjunk[1-100]%7D%7D'")?;
         let log = host.log();
         ensure!(log.lines().count() < before + 60, "{log}");
 

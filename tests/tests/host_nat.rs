@@ -120,7 +120,7 @@ fn the_bridge_floods_no_unicast_to_containers_with_known_addresses() {
         const SENT: u64 = 100_000;
         let host = lab.host(1)?;
         host.launch(&[])?;
-        host.weave(&["expose"])?.ok()?;
+        host.weave(&["expose", "--route"])?.ok()?;
 
         let (server, sniffer, router) = (
             App::attach(host, "server")?,

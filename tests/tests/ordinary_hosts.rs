@@ -105,7 +105,9 @@ fn an_address_that_docker_has_not_released_becomes_free() {
         let before = allocated(engine)?;
 
         // This is what the plugin leaves behind if Docker's call to release the address is lost.
-        engine.sh("curl --silent --fail -X POST 127.0.0.1:6784/ip/_")?;
+        engine.sh(
+            "curl --silent --fail -X POST --unix-socket $WEAVE_RUN_DIR/control.sock weave/ip/_",
+        )?;
         ensure!(allocated(engine)? == before + 1);
 
         wait_for("the release of only that address", LIMIT, || {

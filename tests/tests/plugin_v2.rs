@@ -74,6 +74,10 @@ fn a_swarm_service_on_two_hosts_uses_the_managed_plugin() {
             lab.host(1)?.weave(&["status"])?.ok().map(Some)
         })?;
         ensure!(status.contains("Service: plugin (v2)\n"), "{status}");
+        // The host's commands can make changes, and no API listens beyond the host.
+        lab.host(1)?.weave(&["forget", "172.30.0.77"])?.ok()?;
+        let listening = lab.host(1)?.sh("ss -Hltn '( sport = 6782 or sport = 6784 )'")?;
+        ensure!(listening.matches(" 127.0.0.1:678").count() == listening.lines().count(), "{listening}");
         // The managed plugin learns from Docker which hosts are in the swarm.
         lab.host(2)?.wait_connections(1, "established")?;
 
@@ -126,8 +130,15 @@ fn enable_plugin(engine: &Engine, plugin_dir: &Path) -> Result<()> {
     );
     // The hosts of a lab have the same machine ID, so their default peer names would be the same.
     let args = format!("EXTRA_ARGS=--name {}", host.peer_name());
+    // The plugin puts its socket into the directory `weave` there.
+    let run = directory(host)?.join("host-run");
+    std::fs::create_dir_all(&run)?;
+    let socket = host.run_dir().join("control.sock");
+    std::fs::create_dir_all(host.run_dir())?;
+    std::os::unix::fs::symlink(run.join("weave/control.sock"), socket)?;
+    let run = format!("run.source={}", run.display());
     engine
-        .docker(&["plugin", "set", "weave:test", &docker, &args])?
+        .docker(&["plugin", "set", "weave:test", &docker, &run, &args])?
         .ok()?;
 
     engine

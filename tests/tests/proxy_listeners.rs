@@ -220,10 +220,9 @@ fn the_proxy_listens_on_tcp_if_docker_does() {
             |address: &str, args: &[&str]| host.exec(&[&["docker", "-H", address], args].concat());
         let run = [&["run", "--rm", "--network", "none", "box"], &INTERFACE[..]].concat();
 
-        // Each case has the options, the address in `status` and the address in `env`. The default
-        // port is 12375.
+        // Each case has the options, the address in `status` and the address in `env`.
         for (options, shown, reached) in [
-            (&[][..], "tcp://127.0.0.1:12375", "tcp://127.0.0.1:12375"),
+            (&[][..], unix.as_str(), unix.as_str()),
             (
                 &["-H=tcp://127.0.0.1:12399"],
                 "tcp://127.0.0.1:12399",
@@ -246,12 +245,10 @@ fn the_proxy_listens_on_tcp_if_docker_does() {
                 "{env}"
             );
 
-            // The proxy listens nowhere else: neither on its Unix socket nor on the default port.
+            // The proxy listens nowhere else: neither on its Unix socket nor on Weave Net's port.
             ensure!(socket.exists() == (reached == unix), "{options:?}");
-            if shown != "tcp://127.0.0.1:12375" {
-                let message = docker("tcp://127.0.0.1:12375", &["version"])?.fails_with(1)?;
-                ensure!(message.contains("Cannot connect"), "{message}");
-            }
+            let message = docker("tcp://127.0.0.1:12375", &["version"])?.fails_with(1)?;
+            ensure!(message.contains("Cannot connect"), "{message}");
 
             let attached = docker(reached, &run)?.ok()?;
             ensure!(attached.contains(" inet 10.32."), "{attached}");

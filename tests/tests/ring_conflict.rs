@@ -15,14 +15,9 @@ fn page(host: &Host, page: &str) -> Result<String> {
     host.weave(&["status", page])?.ok()
 }
 
-/// Sends `POST /v1/ipam/adopt` to the daemon through bash, because the host may have no HTTP
-/// client.
+/// Makes the host adopt the other ring, with the command that `doctor` suggests.
 fn adopt(host: &Host) -> Result<String> {
-    let request = "POST /v1/ipam/adopt HTTP/1.0\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n{}";
-    let script = format!("exec 3<>/dev/tcp/127.0.0.1/6784; printf '{request}' >&3; cat <&3");
-    let answer = host.exec(&["bash", "-c", &script])?.ok()?;
-    ensure!(answer.starts_with("HTTP/1.0 200"), "{answer}");
-    Ok(answer)
+    host.sh("curl --silent --fail-with-body -d {} --unix-socket $WEAVE_RUN_DIR/control.sock weave/v1/ipam/adopt")
 }
 
 /// Returns whether the host has logged that it closed a connection because of the address ring.

@@ -55,10 +55,32 @@ const HAS_KEPT_ALL: &str = r#"
     weave service list | grep 8080
     weave dns-lookup printer | grep 192.0.2.7
     weave hosts | grep '^worker  *ephemeral '
-    test $(weave ls | grep -c ' running ') = 12"#;
+    test $(weave ls | grep -c ' running ') = 14"#;
+/// Script that deploys a project, whose store writes a file of random content only once.
+const DEPLOY: &str = r#"
+    mkdir -p /root/src/wiki; cd /root/src/wiki
+    cat >compose.yaml <<'END'
+x-box: &box {image: busybox, restart: always, stop_signal: SIGKILL}
+services:
+  app: {<<: *box, command: sleep 86400}
+  store:
+    <<: *box
+    command: sh -c "test -e /data/id || cat /proc/sys/kernel/random/uuid >/data/id; exec httpd -f -h /data"
+    environment: {EDITION: first}
+    volumes: ["data:/data"]
+volumes: {data: {}}
+x-weave: {hosts: {host1: [app], host2: [store]}}
+END
+    weave compose up
+    timeout 60 sh -c 'until docker exec wiki-app-1 wget -qO- store/id >/root/id; do sleep 1; done'"#;
+/// Script that replaces the store's container.
+const REDEPLOY: &str = "cd /root/src/wiki; sed -i s/first/second/ compose.yaml; weave compose up";
+/// Script that succeeds if the project's app reads that file from its store.
+const READ_PROJECT: &str =
+    "test -s /root/id; docker exec wiki-app-1 wget -T 60 -qO- store/id | cmp - /root/id";
 
 #[test]
-#[ignore = "needs root, dpkg, the previous release"]
+#[ignore = "needs root, dpkg, Compose 2, server programs, the previous release"]
 fn hosts_move_to_the_working_tree_and_back_under_traffic() {
     Plan::mesh(3).test("rolling", |lab| {
         let scene = Scene::boot(lab, &SERVERS)?;
@@ -67,6 +89,7 @@ fn hosts_move_to_the_working_tree_and_back_under_traffic() {
         scene
             .host("host1")?
             .sh("weave policy apply -f /root/policy.yaml; weave dns-add 192.0.2.7 -h printer.weave.local")?;
+        scene.host("host1")?.sh(DEPLOY)?;
         check_cluster(&scene)?;
 
         let upstream = &scene.surroundings.name_server;
@@ -90,6 +113,12 @@ fn hosts_move_to_the_working_tree_and_back_under_traffic() {
                 ))?;
             }
 
+            scene.host("host1")?.sh(READ_PROJECT)?;
+            if name == "worker" {
+                // All hosts now run the working tree, which takes over the deployment.
+                scene.host("host1")?.sh(&format!("{REDEPLOY}; {READ_PROJECT}"))?;
+            }
+
             traffic.check()?;
             intruders.iter().try_for_each(Intruder::wait_attempts)?;
             leaks::check_none(upstream)?;
@@ -102,6 +131,8 @@ fn create_cluster(scene: &Scene<'_>) -> Result<()> {
     for file in fs::read_dir(target_dir().join("previous/package"))? {
         scene.copy(file?.path(), PREVIOUS)?;
     }
+    scene.install_compose()?;
+    scene.install_servers()?;
     scene.prepare("previous-release")?;
 
     let admin = scene.host("host1")?;

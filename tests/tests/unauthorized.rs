@@ -211,21 +211,24 @@ fn begin_request() -> Result<TcpStream> {
 
 #[test]
 #[ignore = "needs root"]
-fn unprivileged_users_can_only_read_the_status() {
+fn nobody_can_change_anything_over_tcp() {
     Plan::mesh(1).test("users", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let connect = "POST /connect?peer=172.30.0.77";
 
-        // User 65534 (nobody) may read the status, but other requests need root.
+        // Even root only reads, because a container with the host's network is root there too.
         for (user, request, status) in [
             ("65534", "GET /status", "200"),
             ("65534", "GET /status/dns", "200"),
             ("65534", "GET /report?format=x", "403"),
-            ("0", "GET /report?format=x", "200"),
+            ("0", "GET /report?format=x", "403"),
+            ("0", "GET /status", "200"),
             ("65534", connect, "403"),
             ("65534", "GET /ring", "403"),
-            ("0", connect, "200"),
+            ("0", connect, "403"),
+            ("0", "POST /v1/policies/delete", "403"),
+            ("0", "GET /v1/policies", "403"),
         ] {
             let answer = request_as(host, user, request)?;
             ensure!(
@@ -237,7 +240,7 @@ fn unprivileged_users_can_only_read_the_status() {
         // The refusal explains how to get access.
         let refused = request_as(host, "65534", "DELETE /peer")?;
         ensure!(
-            refused.contains("sudo") && refused.contains("'weave'"),
+            refused.contains("sudo") && refused.contains("--unix-socket"),
             "{refused}"
         );
 
@@ -331,11 +334,12 @@ fn secrets_are_not_sent_over_tcp() {
             let host = lab.host(1)?;
             host.launch(&["--password=correct horse battery staple"])?;
 
-            // Root owns the port, and other commands use it.
-            let weave = "WEAVE_HTTP_ADDR=localhost:6784 weave-ctl";
+            // With another run directory, commands don't find the socket, and use the port.
+            let weave =
+                "WEAVE_RUN_DIR=$WEAVE_RUN_DIR/other WEAVE_HTTP_ADDR=localhost:6784 weave-ctl";
             host.sh(&format!("{weave} status"))?;
             let refusal = host
-                .exec(&["sh", "-c", &format!("{weave} init")])?
+                .exec(&["sh", "-c", &format!("{weave} invite --list")])?
                 .fails_with(7)?;
             ensure!(refusal.contains("Unix socket"), "{refusal}");
             Ok(())

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use weave_tests::lab::{Host, Lab, Plan, netns};
-use weave_tests::load::{self, CONTROL};
+use weave_tests::load;
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::runtime::Runtime;
 
@@ -13,7 +13,7 @@ const RELEASE_LIMIT: Duration = Duration::from_secs(90);
 
 /// Returns the allocated addresses and their owners, as JSON.
 fn owned(host: &Host) -> Result<String> {
-    netns::inside(host.netns(), || load::get(CONTROL.parse()?, "/ip", LIMIT))
+    host.page("/ip")
 }
 
 /// Waits until none of the containers `ids` owns an address.
@@ -35,9 +35,7 @@ fn addresses_and_names_of_vanished_containers_are_released() {
 
         // This address is allocated through the API for an ID that names no container, and must
         // never be released.
-        netns::inside(host.netns(), || {
-            load::request(CONTROL.parse()?, "POST", "/ip/by-hand", LIMIT)
-        })?;
+        load::request(host.control_socket()?, "POST", "/ip/by-hand", LIMIT)?;
 
         let (away, _) = host.attached("away")?;
         let (stays, _) = host.attached("stays")?;
@@ -107,14 +105,12 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         // Simulate an `attach` that was killed before it created an interface, for a container that
         // has ended since.
         let interrupted = "netns:interrupted";
-        netns::inside(host.netns(), || {
-            load::request(
-                CONTROL.parse()?,
-                "POST",
-                &format!("/ip/{interrupted}"),
-                LIMIT,
-            )
-        })?;
+        load::request(
+            host.control_socket()?,
+            "POST",
+            &format!("/ip/{interrupted}"),
+            LIMIT,
+        )?;
 
         // A runtime has lost a pod without DEL.
         let (pod, _) = Runtime::new(host)?.attached("pod")?;
@@ -124,9 +120,7 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         // without an interface.
         let held = host.container("held")?;
         let path = format!("/ip/{}", held.id());
-        netns::inside(host.netns(), || {
-            load::request(CONTROL.parse()?, "POST", &path, LIMIT)
-        })?;
+        load::request(host.control_socket()?, "POST", &path, LIMIT)?;
 
         wait_free(
             host,

@@ -1,7 +1,7 @@
 //! `weave expose` and `weave hide` (cli.md 4.10).
 
 use weave_operations::address::{self, Requested, WantedAddress};
-use weave_operations::expose::{self, ExposeAccess, ExposeNaming};
+use weave_operations::expose::{self, ExposeAccess, ExposeNaming, Forwarding};
 
 use crate::{Env, Failure, Outcome, out};
 
@@ -9,12 +9,10 @@ use crate::{Env, Failure, Outcome, out};
 #[derive(Debug, clap::Args)]
 #[command(
     disable_help_flag = true,
-    override_usage = "weave expose [ADDR ...] [--network NAME] [-h FQDN] [--with-dns] [--without-masquerade | --for-services]",
-    after_help = "Traffic between containers and other networks can then be routed through this host, which masquerades \
-    it behind its own address. Forwarding must be enabled: sysctl net.ipv4.ip_forward=1. Every machine with a route \
-    to this host then reaches every port of the subnet's containers; 'weave service export' opens a single port.\n\n\
+    override_usage = "weave expose [ADDR ...] [--network NAME] [-h FQDN] [--with-dns] [--route] [--without-masquerade | --for-services]",
+    after_help = "To open a single port to other machines, use 'weave service export'.\n\n\
     Examples:\n  weave expose\n  weave expose --with-dns --network shop_back\n  weave expose net:10.40.1.0/24 -h host1.weave.local\n  \
-    weave expose 10.3.0.1/24 --without-masquerade"
+    weave expose 10.3.0.1/24 --route --without-masquerade"
 )]
 pub(crate) struct ExposeArgs {
     /// Addresses as in 'weave attach'
@@ -29,6 +27,10 @@ pub(crate) struct ExposeArgs {
     /// Let this host's programs resolve the names of containers, through systemd-resolved
     #[arg(long, conflicts_with = "for_services")]
     with_dns: bool,
+    /// Also open every port of the default network to all machines and networks with a route to this
+    /// host, which needs net.ipv4.ip_forward=1. A cluster without host keys always does, as in Weave Net
+    #[arg(long, conflicts_with_all = ["for_services", "network"])]
+    route: bool,
     /// Do not translate the source addresses of traffic between the network and other networks
     #[arg(long)]
     without_masquerade: bool,
@@ -72,10 +74,11 @@ pub(super) async fn expose(args: ExposeArgs, env: &Env) -> Outcome {
     let wanted = addresses(&args.addresses, args.network)?;
     let access = if args.for_services {
         ExposeAccess::ServicesOnly
-    } else if args.without_masquerade {
-        ExposeAccess::Routed
     } else {
-        ExposeAccess::Masqueraded
+        ExposeAccess::All(Forwarding {
+            masquerade: !args.without_masquerade,
+            is_routed: args.route,
+        })
     };
     let naming = ExposeNaming {
         name: args.name.as_deref(),

@@ -5,8 +5,8 @@ use weave_api_types::v1::cluster::{ChangeGrants, Grants};
 use weave_api_types::v1::networks::ListNetworks;
 use weave_client::within;
 
-use crate::terminal::READ_TIMEOUT;
-use crate::{Env, Outcome, note, out};
+use crate::terminal::{READ_TIMEOUT, with_progress};
+use crate::{Env, Outcome, hosts, note, out};
 
 /// Limit a host to some projects, or lift the limit
 #[derive(Debug, clap::Args)]
@@ -61,6 +61,13 @@ pub(crate) struct GrantArgs {
     remove: bool,
 }
 
+async fn send(change: &ChangeGrants, env: &Env) -> Outcome {
+    let client = env.client();
+    let changed = with_progress(Some(hosts::WAITING), client.send(change)).await?;
+    out(&changed.to_string());
+    hosts::confirmed(changed.unreachable.is_empty())
+}
+
 pub(super) async fn scope(args: ScopeArgs, env: &Env) -> Outcome {
     let mut change = ChangeGrants {
         host: args.host,
@@ -72,8 +79,7 @@ pub(super) async fn scope(args: ScopeArgs, env: &Env) -> Outcome {
         change.projects = Some(args.projects);
     }
 
-    out(&env.client().send(&change).await?.to_string());
-    Ok(())
+    send(&change, env).await
 }
 
 pub(super) async fn grant(args: GrantArgs, env: &Env) -> Outcome {
@@ -98,8 +104,7 @@ pub(super) async fn grant(args: GrantArgs, env: &Env) -> Outcome {
         change.add = grants;
     }
 
-    out(&env.client().send(&change).await?.to_string());
-    Ok(())
+    send(&change, env).await
 }
 
 /// Warns about network names that may be misspelt. An unknown name isn't an error, because the

@@ -18,18 +18,20 @@ use weave_types::units;
 
 use crate::client::DaemonClient;
 
-use crate::terminal::{Format, READ_TIMEOUT};
+use crate::terminal::{Format, READ_TIMEOUT, with_progress};
 use crate::{Env, Failure, Outcome, out};
 
-/// Exit status of `revoke` if a host has not confirmed the revocation.
+/// Exit status if a change of the whole cluster has not reached all hosts.
 const UNCONFIRMED: u8 = 2;
+/// Progress message of such a change.
+pub(super) const WAITING: &str = "Waiting for the other hosts to confirm ...";
 
 /// Print a command that adds another host to the cluster
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Run it on an admin, which must be reachable when the other host joins.\n\n\
     Examples:\n  weave invite\n  (umask 077; weave invite --uses 20 --expires 24h --token-only > token)\n  \
-    weave invite --project shop\n  weave invite --ephemeral --absence 15m\n  weave invite --address vpn.example.com\n  weave invite --list"
+    weave invite --project shop\n  weave invite --ephemeral --uses 50 --expires 30d\n  weave invite --address vpn.example.com\n  weave invite --list"
 )]
 pub(crate) struct InviteArgs {
     /// Make the host an admin, which can invite, revoke and change policies
@@ -50,11 +52,11 @@ pub(crate) struct InviteArgs {
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration, requires = "ephemeral")]
     absence: Duration,
     /// Number of hosts that can join with the token; with --ephemeral at the same time, and by
-    /// default 1000
-    #[arg(long, value_name = "COUNT", default_value = "1", default_value_if("ephemeral", "true", "1000"), value_parser = clap::value_parser!(u32).range(1..))]
+    /// default 10
+    #[arg(long, value_name = "COUNT", default_value = "1", default_value_if("ephemeral", "true", "10"), value_parser = clap::value_parser!(u32).range(1..))]
     uses: u32,
-    /// Time for which the token is valid, such as 30m or 7d; with --ephemeral by default 365d
-    #[arg(long, value_name = "DURATION", default_value = "1h", default_value_if("ephemeral", "true", "365d"), value_parser = duration)]
+    /// Time for which the token is valid, such as 30m or 7d; with --ephemeral by default 24h
+    #[arg(long, value_name = "DURATION", default_value = "1h", default_value_if("ephemeral", "true", "24h"), value_parser = duration)]
     expires: Duration,
     /// Address or name at which the other host reaches this one; can be repeated [default: this
     /// host's addresses]
@@ -98,7 +100,7 @@ pub(crate) struct RevokeArgs {
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Run it on an admin, after 'weave init' has started the migration and 'weave hosts --keys' shows a key for each host. \
-    From then on no host accepts the password. No packet is lost.\n\nExample:\n  weave lock"
+    From then on no host accepts the password. No packet is lost. If some hosts don't confirm it, the exit status is 2.\n\nExample:\n  weave lock"
 )]
 pub(crate) struct LockArgs {
     /// Lock even if addresses or names lack a grant, or hosts are not enrolled; those are
@@ -216,7 +218,12 @@ pub(super) async fn revoke(args: RevokeArgs, env: &Env) -> Outcome {
     let revoked = trust::revoke(host, args.recovery_key_file.as_deref(), env).await?;
     out(&revoked.to_string());
 
-    if revoked.unconfirmed.is_empty() {
+    confirmed(revoked.unconfirmed.is_empty())
+}
+
+/// Returns the outcome of a command that has changed the whole cluster.
+pub(super) fn confirmed(by_all_hosts: bool) -> Outcome {
+    if by_all_hosts {
         Ok(())
     } else {
         Err(Failure::silent(UNCONFIRMED))
@@ -225,7 +232,8 @@ pub(super) async fn revoke(args: RevokeArgs, env: &Env) -> Outcome {
 
 async fn apply_revocation(mut record: String, env: &Env) -> Outcome {
     if record == "-" {
-        record = std::io::read_to_string(std::io::stdin()).map_err(Failure::error)?;
+        let text = std::io::read_to_string(std::io::stdin()).map_err(Failure::error)?;
+        text.trim_start_matches('\u{feff}').clone_into(&mut record);
     }
 
     out(&env
@@ -237,8 +245,10 @@ async fn apply_revocation(mut record: String, env: &Env) -> Outcome {
 }
 
 pub(super) async fn lock(LockArgs { force }: LockArgs, env: &Env) -> Outcome {
-    out(&env.client().send(&LockCluster { force }).await?.to_string());
-    Ok(())
+    let (client, request) = (env.client(), LockCluster { force });
+    let locked = with_progress(Some(WAITING), client.send(&request)).await?;
+    out(&locked.to_string());
+    confirmed(locked.unreachable.is_empty())
 }
 
 pub(super) async fn recover(args: RecoverArgs, env: &Env) -> Outcome {

@@ -17,7 +17,7 @@ use weave_types::network::{DEFAULT, NetworkName};
 
 use crate::inspect::{query_cluster, warn};
 use crate::terminal::{Format, READ_TIMEOUT, Terminal, with_progress};
-use crate::{Env, Failure, Outcome, out};
+use crate::{Env, Failure, Outcome, note, out};
 
 /// Manage networks, whose containers reach only each other
 #[derive(Debug, clap::Args)]
@@ -127,8 +127,17 @@ async fn remove(names: Vec<NetworkName>, env: &Env) -> Outcome {
             }
         }
     }
+    outcome?;
 
-    outcome
+    let report = env.client().report().await?;
+    let unreachable = report.unreachable_hosts();
+    if !unreachable.is_empty() {
+        let names = unreachable.join(", ");
+        note(&format!(
+            "WARNING: these hosts are unreachable, and learn of it when they connect: {names}"
+        ));
+    }
+    crate::hosts::confirmed(unreachable.is_empty())
 }
 
 /// Prints all networks called `name`. There can be more than one after a network partition.

@@ -33,7 +33,8 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(200);
 #[command(
     arg_required_else_help = false,
     after_help = "Documents are NetworkPolicy, ClusterNetworkPolicy and Namespace as in Kubernetes, in YAML or JSON. \
-    They apply on all hosts. Without any, all connections are allowed.\n\n\
+    Without any, all connections are allowed.\n\n\
+    'apply' and 'delete' wait until all hosts enforce the change. If some don't yet, they name them, and exit with status 2.\n\n\
     Examples:\n  weave policy apply -f allow-web.yaml\n  weave policy check web db:5432\n  \
     weave policy show db\n  weave policy delete shop/allow-web"
 )]
@@ -58,10 +59,12 @@ enum Action {
             num_args = 1.., required = true
         )]
         files: Vec<String>,
-        /// Do not enforce the documents: only report what they would deny in 'weave policy watch'.
-        /// Enforced documents of the same name are replaced
+        /// Do not enforce the documents: only report what they would deny in 'weave policy watch'
         #[arg(long)]
         audit: bool,
+        /// Let audited documents replace enforced ones of the same name
+        #[arg(long)]
+        stop_enforcing: bool,
     },
     /// Delete documents from all hosts
     #[command(
@@ -133,11 +136,17 @@ fn destination(text: &str) -> Result<(String, Port), String> {
 pub(super) async fn policy(args: PolicyArgs, env: &Env) -> Outcome {
     let client = env.client();
     match args.action {
-        Action::Apply { files, audit } => {
-            let files = read(files)?;
-            let change = ask(&client, &ApplyPolicies { files, audit }).await?;
-            warn(&change.warnings);
-            out(&change.to_string());
+        Action::Apply {
+            files,
+            audit,
+            stop_enforcing,
+        } => {
+            let request = ApplyPolicies {
+                files: read(files)?,
+                audit,
+                stop_enforcing,
+            };
+            return print_change(&ask(&client, &request).await?);
         }
         Action::Delete {
             names,
@@ -151,9 +160,7 @@ pub(super) async fn policy(args: PolicyArgs, env: &Env) -> Outcome {
                 files: read(files)?,
                 names: names.iter().map(|name| format!("{prefix}{name}")).collect(),
             };
-            let change = ask(&client, &request).await?;
-            warn(&change.warnings);
-            out(&change.to_string());
+            return print_change(&ask(&client, &request).await?);
         }
         Action::List { format } => {
             let list = within(READ_TIMEOUT, client.send(&ListPolicies)).await?;
@@ -348,6 +355,12 @@ async fn watch(client: &DaemonClient, format: Format) -> Outcome {
             return Ok(());
         }
     }
+}
+
+fn print_change(change: &PolicyChange) -> Outcome {
+    out(&change.to_string());
+    warn(&change.warnings);
+    crate::hosts::confirmed(change.warnings.is_empty())
 }
 
 async fn ask<O: Operation>(client: &DaemonClient, request: &O) -> Result<O::Response, Failure> {

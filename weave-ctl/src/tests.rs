@@ -32,8 +32,9 @@ pub struct Control {
 }
 
 pub async fn control(routes: axum::Router) -> Control {
-    let listener = Listener::bind("127.0.0.1:0").await.unwrap().unwrap();
-    let address = listener.local_addr().unwrap().to_string();
+    let run_dir = tempfile::tempdir().unwrap();
+    let address = run_dir.path().join("api.sock").display().to_string();
+    let listener = Listener::bind(&address).await.unwrap().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     tokio::spawn(serve(listener, routes, async {
         let _ = stopped.await;
@@ -41,7 +42,7 @@ pub async fn control(routes: axum::Router) -> Control {
     Control {
         address,
         _stop: stop,
-        run_dir: tempfile::tempdir().unwrap(),
+        run_dir,
     }
 }
 

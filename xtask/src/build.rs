@@ -4,7 +4,7 @@
 //! for each other selection. All development builds therefore select the whole workspace: lab and
 //! tests share one build.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Result;
@@ -13,6 +13,7 @@ use crate::cross::{self, cargo_for, triple};
 use crate::ebpf::{self, EMBEDDED_DIR};
 use crate::setup;
 use crate::shell::{cargo, compile, output_of, remapped_paths, root, target};
+use crate::toolchain::Compiler;
 use crate::vm::Arch;
 
 /// Builds the programs that a lab starts, with the development profile.
@@ -28,6 +29,7 @@ pub fn programs_with(options: &[String], arch: Arch) -> Result<PathBuf> {
         embedded()?;
     } else {
         cross::set_up(arch)?;
+        setup::install_with_build_tools(&[])?;
         directory.push(triple(arch));
         ebpf::build(&setup::compiler()?, arch, &directory.join("bpf"))?;
     }
@@ -50,13 +52,23 @@ pub fn program(name: &str) -> Result<PathBuf> {
 /// Builds the files that a development build of `weave-ctl` contains, into the directory that
 /// `.cargo/config.toml` names.
 pub fn embedded() -> Result<()> {
+    setup::install_with_build_tools(&[])?;
     ebpf::build(&setup::compiler()?, Arch::HOST, &root().join("target/bpf"))
+}
+
+/// Builds those files into `directory`. If a requirement is missing, the error says how to install
+/// it.
+pub fn embedded_without_setup(directory: &Path) -> Result<()> {
+    let compiler = Compiler::find()?;
+    setup::check_build_tools()?;
+    ebpf::build(&compiler, Arch::HOST, directory)
 }
 
 /// Builds `weave-ctl` as it is released: optimised, static, and with the BPF programs of the pinned
 /// compiler. Returns its path.
 pub fn release(arch: Arch) -> Result<PathBuf> {
     cross::set_up(arch)?;
+    setup::install_with_build_tools(&[])?;
     let directory = target().join(triple(arch));
     ebpf::build(
         &setup::pinned_compiler()?,

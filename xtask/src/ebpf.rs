@@ -40,7 +40,6 @@ const HELPERS: [&str; 2] = ["weave-wait", "weave-cni-plugin"];
 /// Brings the files in `directory` up to date. The helpers are built for `arch`; the BPF programs
 /// suit all architectures.
 pub fn build(compiler: &Compiler, arch: Arch, directory: &Path) -> Result<()> {
-    setup::install_with_build_tools(&[])?;
     fs::create_dir_all(directory)?;
     build_helpers(arch, directory)?;
 

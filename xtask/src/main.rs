@@ -51,6 +51,9 @@ enum Task {
     },
     /// Build the BPF programs, and target/debug/weave-ctl, which contains them
     BuildEbpf,
+    /// Build the files that weave-ctl contains, for `cargo install`; installs nothing on this machine
+    #[command(hide = true)]
+    Embedded { directory: PathBuf },
     /// Run the first tier of tests: unit and BPF tests, a few simulations, and the claims of README
     Test {
         /// Run only this test, test file, crate or group: `a_crash_is_repaired`, `dns`,
@@ -131,6 +134,7 @@ fn main() -> ExitCode {
 
     let result = match cli.task {
         Task::Setup { bench, kubernetes } => set_up(bench, kubernetes),
+        Task::Embedded { directory } => build::embedded_without_setup(&directory),
         Task::BuildEbpf => {
             build::program("weave-ctl").map(|program| println!("built {}", program.display()))
         }

@@ -137,6 +137,21 @@ pub fn install(programs: &[Program]) -> Result<()> {
     install_with_apt(&packages)
 }
 
+/// Checks that the programs are installed.
+///
+/// # Errors
+/// If some are not. The message has the command that installs them.
+pub fn require(programs: &[Program]) -> Result<()> {
+    let mut missing = programs.to_vec();
+    missing.retain(|program| !program.is_installed());
+    ensure!(
+        missing.is_empty(),
+        "{}",
+        LinuxDistribution::detect().advice(&missing)
+    );
+    Ok(())
+}
+
 /// Asks for permission if there is a terminal.
 fn confirm(packages: &[String]) -> Result<()> {
     if ASSUME_YES.load(Ordering::Relaxed) || !io::stdin().is_terminal() {

@@ -58,6 +58,8 @@ pub const BENCH: [Program; 4] = [
     Program::new("nginx", "nginx"),
     Program::new("wrk", "wrk"),
 ];
+const GLIBC_PACKAGE: &str = "libc6-dev";
+
 /// Debian's backport of the Rust compiler, with the source of its library.
 const DEBIAN_COMPILER: [Program; 2] = [
     Program::new("/usr/share/doc/rustc-web/copyright", "rustc-web"),
@@ -95,12 +97,20 @@ pub fn run(detail: SetupVerbosity) -> Result<()> {
 /// Installs programs together with the packages that a build needs, so that the user is asked only
 /// once.
 pub fn install_with_build_tools(programs: &[Program]) -> Result<()> {
-    // The helper programs and the release are static, and Fedora has that form of glibc in a
-    // package of its own. If the library is missing, the compiler prints its name without a path.
-    let static_glibc = output_of("cc", &["-print-file-name=libc.a"]);
-    let static_glibc = Program::new(static_glibc.as_deref().unwrap_or("libc.a"), "libc6-dev");
+    let library = static_glibc();
+    packages::install(&[programs, &[Program::new(&library, GLIBC_PACKAGE)]].concat())
+}
 
-    packages::install(&[programs, &[static_glibc]].concat())
+/// Fails unless the packages that a build needs are installed.
+pub fn check_build_tools() -> Result<()> {
+    packages::require(&[Program::new(&static_glibc(), GLIBC_PACKAGE)])
+}
+
+/// Returns the path of the C library for the helper programs and the release, which are static.
+/// Fedora has it in a package of its own.
+fn static_glibc() -> String {
+    // If the library is missing, the compiler prints its name without a path.
+    output_of("cc", &["-print-file-name=libc.a"]).unwrap_or_else(|| "libc.a".to_owned())
 }
 
 /// Fails unless the programs of [`BENCH`] are installed.

@@ -31,7 +31,7 @@ pub const INSTALL_PINNED: [&str; 5] = [
 
 fn missing_compiler() -> String {
     format!(
-        "the BPF programs need a Rust compiler with its library's source, and with LLVM {} to {}. Run: rustup {}",
+        "the BPF programs need a Rust compiler with its library's source, and with LLVM {} to {}. Run `rustup component add rust-src`, or for another version `rustup {}`",
         LINKER_LLVM.start(),
         LINKER_LLVM.end(),
         INSTALL_PINNED.join(" ")

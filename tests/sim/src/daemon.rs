@@ -362,6 +362,7 @@ impl World<Daemon> {
             advertised: Vec::new(),
             discovery: self.settings.discovery,
             conn_limit: self.settings.conn_limit,
+            refuses_strangers: false,
             full_mesh_limit: self.full_mesh_limit,
             targets: PeersToDial {
                 known: self.underlay.targets(node, to),

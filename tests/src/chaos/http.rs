@@ -6,17 +6,15 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use weave_api_types::Report;
 
-use crate::lab::{Host, netns};
-use crate::load::{self, CONTROL};
+use crate::lab::Host;
+use crate::load;
 
 /// Sends a request and returns the body of the response.
 ///
 /// # Errors
 /// If there is no response within `limit`, or its status is not a success.
 pub fn request(host: &Host, method: &'static str, path: &str, limit: Duration) -> Result<String> {
-    let answer = netns::inside(host.netns(), || {
-        load::request(CONTROL.parse()?, method, path, limit)
-    });
+    let answer = load::request(host.control_socket()?, method, path, limit);
     answer.with_context(|| format!("{method} {path} on {}", host.name()))
 }
 

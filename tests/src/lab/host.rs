@@ -405,7 +405,18 @@ impl Host {
     /// # Errors
     /// As [`load::get`].
     pub fn page(&self, path: &str) -> Result<String> {
-        netns::inside(self.netns(), || load::get(CONTROL.parse()?, path, LIMIT))
+        let address: std::net::SocketAddr = CONTROL.parse()?;
+        netns::inside(self.netns(), || load::get(address, path, LIMIT))
+    }
+
+    /// Returns the address of the daemon's Unix socket, which takes changes.
+    ///
+    /// # Errors
+    /// If its path is too long.
+    pub fn control_socket(&self) -> Result<socket2::SockAddr> {
+        Ok(socket2::SockAddr::unix(
+            self.run_dir().join("control.sock"),
+        )?)
     }
 
     /// Runs `weave-ctl launch` with the host's key, peer name, nickname, [`Options`], and `args`.

@@ -484,7 +484,7 @@ impl<'a> Site<'a> {
                 } else {
                     ""
                 };
-                format!("weave-ctl expose {}{option}", net(*subnet))
+                format!("weave-ctl expose --route {}{option}", net(*subnet))
             }
             ConfigChange::Hide { subnet } => format!("weave-ctl hide {}", net(*subnet)),
             ConfigChange::AddService(service, naming) => self.add_service(service, *naming),

@@ -94,7 +94,7 @@ fn backup_upgrade_and_monitoring() {
 }
 
 #[test]
-#[ignore = "needs root, dpkg"]
+#[ignore = "needs root, dpkg, server programs"]
 fn home_and_cloud() {
     Plan::mesh(3).test("guide-home", |lab| {
         let servers = [
@@ -103,6 +103,7 @@ fn home_and_cloud() {
             ("office", HostPlacement::Filtering),
         ];
         let scene = Scene::boot(lab, &servers)?;
+        scene.install_servers()?;
         scene.prepare("home-and-cloud")?;
         follow(&scene, &Page::read("docs/guides/home-and-cloud.md")?)
     });

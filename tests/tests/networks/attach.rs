@@ -119,7 +119,8 @@ fn an_exposed_host_routes_nobody_into_a_named_network() {
                 let ip = host.attach(&container, &[place])?[0];
                 servers.push((Server::start(container.netns(), 80, name)?, container));
                 addresses.push(ip);
-                host.weave(&["expose", place])?.ok()?;
+                let route = if name == "plain" { "--route" } else { "" };
+host.sh(&format!("weave-ctl expose {route} {place}"))?;
                 host.sh(&format!(
                     "nft add rule ip own ports tcp dport {port} dnat to {ip}:80"
                 ))?;

@@ -210,7 +210,7 @@ fn a_chosen_mac_address_disturbs_no_other_network() {
         }
 
         // The host's frames take the bridge.
-        first.sh("weave-ctl expose")?;
+        first.sh("weave-ctl expose --route")?;
         first.sh("busybox ping -c1 -w20 $(weave-ctl dns-lookup plain | head -1)")?;
         for (engine, from, to) in [(&first, "near", "far"), (&second, "client", "victim")] {
             for family in ["-4", "-6"] {

@@ -118,7 +118,7 @@ fn an_address_of_this_host_does_not_open_another_host_that_has_it_too() {
         let [evil, ..] = App::launch_trio(lab)?;
         let send_to = |host: &weave_tests::lab::Host, port| send_frame(&evil, packets::mac(host.netns(), "weave")?, shared, port);
         for host in [own, other] {
-            host.weave(&["expose"])?.ok()?;
+            host.weave(&["expose", "--route"])?.ok()?;
             check_arrives(host.netns(), 1, || send_to(host, 1))?;
         }
 

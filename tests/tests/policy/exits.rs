@@ -74,8 +74,15 @@ fn rules_hold_on_dockers_interfaces_from_the_first_packet_and_without_the_daemon
         check_closed(&late.netns, &denied)?;
 
         engine.sh("docker rm -f db")?;
-        engine.weave(&["reset", "--force"])?.ok()?;
-        reach(&late.netns, denied[0]).map(drop)
+        let refusal = engine.weave(&["stop", "--for-weave-net"])?.fails_with(1)?;
+        ensure!(refusal.contains("rules of these containers: late"), "{refusal}");
+
+        // A reset leaves the restricted container closed, also on an interface that it gets later.
+        let reset = engine.weave(&["reset", "--force"])?;
+        ensure!(reset.success() && reset.stderr.contains("restricted container late"), "{reset}");
+        engine.sh("docker network create other && docker network connect other late")?;
+        check_closed(&late.netns, &denied)?;
+        reach(&plain.netns, denied[0]).map(drop)
     });
 }
 
@@ -226,7 +233,7 @@ fn a_forged_source_passes_no_policy_at_a_published_port() {
         let target = SocketAddr::new(site.address_of("db", "weave")?, 5000);
         host.weave(&["service", "export", "5002/udp", &target.to_string()])?
             .ok()?;
-        host.weave(&["expose"])?.ok()?;
+        host.weave(&["expose", "--route"])?.ok()?;
 
         let from_web =
             json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]});
@@ -283,7 +290,7 @@ fn a_forged_source_passes_no_policy_at_a_published_port() {
 fn expose_opens_nothing_to_an_internal_bridge() {
     plan(1).test("pol-internal", |lab| {
         let site = EgressFixture::start(lab)?;
-        site.engine.host().weave(&["expose"])?.ok()?;
+        site.engine.host().weave(&["expose", "--route"])?.ok()?;
         site.engine
             .sh("docker network create --internal --subnet 172.30.0.0/24 closed")?;
         site.engine

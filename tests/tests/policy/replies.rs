@@ -12,7 +12,7 @@ use weave_tests::process::{LIMIT, wait_for};
 
 /// Exposes a host, and returns its address on the weave network.
 fn expose(host: &Host) -> Result<IpAddr> {
-    Ok(host.weave(&["expose"])?.ok()?.trim().parse()?)
+    Ok(host.weave(&["expose", "--route"])?.ok()?.trim().parse()?)
 }
 
 /// Runs all scenarios with a client that may only reach port 80 of a server, and an outsider on the

@@ -103,7 +103,7 @@ fn services_and_masquerading_do_not_hide_the_client() {
         // The kernel forwards IPv4 to these targets, and the daemon relays IPv6 and the clients on
         // this host.
         host.sh(&format!(
-            "weave-ctl expose && weave-ctl service export --masquerade eth0:1 {}:5432 && \
+            "weave-ctl expose --route && weave-ctl service export --masquerade eth0:1 {}:5432 && \
              weave-ctl service export eth0:2 {}:5432",
             near.ip, far.ip
         ))?;
@@ -167,7 +167,7 @@ fn reassembled_fragments_do_not_count_as_sent_by_the_host() {
         host.launch(&[])?;
         route_to_containers(lan, host)?;
         let db = App::attach(host, "db")?;
-        host.weave(&["expose"])?.ok()?;
+        host.weave(&["expose", "--route"])?.ok()?;
 
         let bind =
             |namespace, port| netns::inside(namespace, || Ok(UdpSocket::bind(("::", port))?));
@@ -229,7 +229,7 @@ fn egress_rules_hold_behind_imports_and_published_ports() {
             Server::start(db.container.netns(), 80, "db")?,
         ];
 
-        host.sh(&format!("weave-ctl expose && weave-ctl service import 3322 {}:80", lan.ipv4()?))?;
+        host.sh(&format!("weave-ctl expose --route && weave-ctl service import 3322 {}:80", lan.ipv4()?))?;
         let bridge = bridge_address(host)?;
         set_gateway(&client.container, bridge)?;
 

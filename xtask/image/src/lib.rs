@@ -295,6 +295,10 @@ fn plugin_config() -> Value {
         ("WEAVE_NO_FASTDP", "1: disables the fast path"),
     ];
 
+    // Not recursive, because the mounts below /run would keep other containers' namespaces alive.
+    let mut run = plugin_mount("run", "/run", "/host/run");
+    run["options"] = json!(["bind", "rw"]);
+
     json!({
         "description": "Weave networks for Docker in swarm mode",
         "documentation": "docs/reference/docker.md",
@@ -309,6 +313,7 @@ fn plugin_config() -> Value {
             plugin_mount("lib", "/var/lib", "/host/var/lib"),
             plugin_mount("etc", "/etc", "/host/etc"),
             plugin_mount("bpf", "/sys/fs/bpf", "/sys/fs/bpf"),
+            run,
         ],
         "env": variables.iter().map(plugin_variable).collect::<Vec<_>>(),
     })

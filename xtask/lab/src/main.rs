@@ -89,6 +89,7 @@ enum Task {
         task: String,
         addresses: usize,
         connections: usize,
+        socket: std::path::PathBuf,
     },
 }
 
@@ -185,7 +186,8 @@ fn main() -> ExitCode {
             task,
             addresses,
             connections,
-        } => bench::control::load(&task, addresses, connections),
+            socket,
+        } => bench::control::load(&task, addresses, connections, &socket),
     };
 
     match result {

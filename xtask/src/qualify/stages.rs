@@ -72,7 +72,7 @@ pub const STAGES: &[QualifyStage] = &[
     QualifyStage::new("datapaths-on-6.12", Tier::Nightly, &["test --kernel 6.12 core-datapaths --allow-flaky"]),
 
     QualifyStage::new("long-tests", Tier::Release, &["test --tier release --allow-flaky"]),
-    QualifyStage::new("upgrade", Tier::Release, &["test rolling_upgrade"]),
+    QualifyStage::new("cargo-install", Tier::Release, &["test cargo_install"]),
     QualifyStage::new("debian-12", Tier::Release, &["test servers::debian_12"]),
     QualifyStage::new("debian-13", Tier::Release, &["test servers::debian_13"]),
     QualifyStage::new("docker-20", Tier::Release, THREE_TIERS).with(&[DOCKER_20, RELEASE]),

@@ -142,7 +142,9 @@ impl KernelTestRun {
         let tests = results.runnable(tests, |requirement| match requirement {
             // These are too slow in an emulated machine, unless a test cannot run elsewhere.
             Requirement::Kubernetes => has_kubernetes,
-            Requirement::WholeMachines | Requirement::PreviousRelease => false,
+            Requirement::WholeMachines
+            | Requirement::PreviousRelease
+            | Requirement::CargoInstallation => false,
             Requirement::ReferenceKernel => kernel == Kernel::Trixie,
             // The kernels are known, so a test of a group fails if anything else is missing.
             Requirement::Netkit if is_group => kernel.has_netkit(),
@@ -267,11 +269,10 @@ impl KernelTestRun {
     /// Replaces the kernel's row in the table, or adds it. The table's headings select the
     /// features.
     fn write_row(&mut self, tests: &[FinishedCheck]) -> Result<()> {
-        let passed = tests
+        let has_passed = tests
             .iter()
-            .filter(|test| test.outcome == CheckOutcome::Passed);
-        let summary = format!("{} of {} passed", passed.count(), tests.len());
-        self.features.push(("smoke group".to_owned(), summary));
+            .all(|test| test.outcome != CheckOutcome::Failed);
+        anyhow::ensure!(has_passed, "{TABLE} lists only kernels that pass the tests");
         self.features
             .push(("kernel".to_owned(), self.label.clone()));
 

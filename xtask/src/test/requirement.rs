@@ -9,7 +9,7 @@ use std::fmt;
 
 use anyhow::{Context as _, Result};
 
-use super::tools::{bundle, docker, previous};
+use super::tools::{bundle, cargo_install, docker, previous};
 use crate::shell::target;
 use crate::vm::{quote, servers};
 
@@ -40,10 +40,11 @@ pub enum Requirement {
     Traefik,
     WholeMachines,
     PreviousRelease,
+    CargoInstallation,
 }
 
 impl Requirement {
-    const ALL: [Self; 22] = [
+    const ALL: [Self; 23] = [
         Self::Root,
         Self::Bpf,
         Self::Esp,
@@ -66,6 +67,7 @@ impl Requirement {
         Self::Traefik,
         Self::WholeMachines,
         Self::PreviousRelease,
+        Self::CargoInstallation,
     ];
 
     /// Parses the text of an `ignore` attribute.
@@ -112,6 +114,7 @@ impl Requirement {
             Self::Traefik => "Traefik",
             Self::WholeMachines => "whole machines",
             Self::PreviousRelease => "the previous release",
+            Self::CargoInstallation => "cargo install",
         }
     }
 
@@ -137,6 +140,7 @@ impl Requirement {
         match self {
             Self::WholeMachines => Some(servers::prepare),
             Self::PreviousRelease => Some(previous::build),
+            Self::CargoInstallation => Some(cargo_install::run),
             _ => None,
         }
     }
@@ -172,6 +176,7 @@ impl Requirement {
             Self::Traefik => &exists_in_target("tools/traefik/bin/traefik"),
             Self::WholeMachines => &exists_in_target(servers::DIRECTORY),
             Self::PreviousRelease => &exists_in_target(previous::PACKAGE),
+            Self::CargoInstallation => &exists_in_target(cargo_install::PROGRAM),
             Self::Dpkg => "test -e /var/lib/dpkg/status",
             Self::LegacyIptables => "iptables-legacy -t nat -S && ip6tables-legacy -t nat -S",
             Self::MeshLibrary => {
@@ -203,7 +208,8 @@ impl Requirement {
             Self::Schemathesis => "run the tests with access to PyPI",
             Self::Traefik => "install micromamba",
             Self::WholeMachines => "cargo xtask qualify debian-12 debian-13",
-            Self::PreviousRelease => "cargo xtask qualify upgrade",
+            Self::PreviousRelease => "cargo xtask test rolling_upgrade",
+            Self::CargoInstallation => "cargo xtask qualify cargo-install",
             Self::Compose2 => "install Docker's Compose plugin",
             Self::Promtool => "install Prometheus",
             Self::LegacyIptables => "use a kernel with CONFIG_IP_NF_IPTABLES_LEGACY",

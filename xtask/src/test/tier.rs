@@ -88,7 +88,7 @@ const DECLARATIONS: &[(&str, Tier)] = &[
     ("host_keys::revocation::a_host_that_returns_before_its_addresses_are_reclaimed_needs_no_grant", Tier::Release),
     // These need a further build of weave.
     ("e2e::servers", Tier::Release),
-    ("e2e::rolling_upgrade", Tier::Release),
+    ("e2e::cargo_install", Tier::Release),
     // Fuzzing and soak tests.
     ("chaos::clients_live_through_the_faults_of_a_packaged_daemon", Tier::Release),
     ("api::no_request_causes_a_server_error_or_a_response_outside_the_schema", Tier::Release),

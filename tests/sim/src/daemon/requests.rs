@@ -112,7 +112,9 @@ impl World<Daemon> {
             }),
             ClientRequest::SaveDocument(..) => NodeRequest::Flush,
             ClientRequest::Trust(json) => NodeRequest::Trust(serde_json::from_str(&json).unwrap()),
-            ClientRequest::Confirmations(key) => NodeRequest::Confirmations(key),
+            ClientRequest::Confirmations(key) => {
+                NodeRequest::Confirmations(weave_node::trust::RosterChange::Revocation(key))
+            }
             ClientRequest::Expose(addr) => NodeRequest::Policy(PolicyRequest::TakeForHost(vec![
                 Ipv4Addr::from(addr).into(),
             ])),

@@ -208,7 +208,8 @@ fn a_sandbox_stays_closed_without_its_weave_network_the_daemon_and_the_pins() {
         check_closed(&sandboxes[0], &[&other])?;
         check_closed(&sandboxes[1], &[&other])?;
         engine.weave(&["reset", "--force"])?.ok()?;
-        reach(&sandboxes[1], &other).map(drop)
+        check_closed(&sandboxes[0], &[&other])?;
+        check_closed(&sandboxes[1], &[&other])
     });
 }
 

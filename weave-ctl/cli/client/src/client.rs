@@ -3,8 +3,8 @@
 //! `DaemonClient` sends requests, waits for a daemon that is still starting, and turns errors into
 //! messages for the user.
 //!
-//! Any user can listen on a free TCP port and pose as the daemon. The client therefore prefers the
-//! daemon's Unix socket, never sends secrets over TCP, and only talks to a local server after the
+//! The daemon takes changes only on its Unix socket, and any user can listen on a free TCP port and
+//! pose as the daemon. The client therefore prefers the socket, never sends secrets over TCP, and only talks to a local server after the
 //! kernel has confirmed that it runs as root.
 
 use std::io;
@@ -364,8 +364,8 @@ impl DaemonClient {
         }
 
         let is_own = self.is_for_own_daemon();
+        let socket = self.run_dir.join(CONTROL_SOCKET).display().to_string();
         if is_own {
-            let socket = self.run_dir.join(CONTROL_SOCKET).display().to_string();
             let connected = connect_unix(&socket).await;
             if connected.is_ok() || self.has_secrets {
                 return verify(&socket, connected);
@@ -386,6 +386,15 @@ impl DaemonClient {
         } else {
             connect_tcp(&self.address).await
         };
+
+        // A starting daemon inherits its port, and so has accepted this connection only now. By
+        // now it also has its socket, without which it would refuse all changes.
+        if is_own
+            && connected.is_ok()
+            && let Ok(local) = connect_unix(&socket).await
+        {
+            return verify(&socket, Ok(local));
+        }
         verify(&self.address, connected)
     }
 
@@ -393,9 +402,15 @@ impl DaemonClient {
     /// than to another daemon that the user has chosen.
     fn is_for_own_daemon(&self) -> bool {
         let listens = LaunchedOptions::read(&self.run_dir).and_then(|launched| launched.http_addr);
+        let is_loopback = ["127.0.0.1:", "localhost:", "[::1]:"]
+            .iter()
+            .any(|host| self.address.starts_with(host));
+
         self.follows_daemon
-            || listens
-                .is_some_and(|listens| Self::new(&listens, &self.run_dir).address == self.address)
+            || listens.unwrap_or_default().split(',').any(|listens| {
+                listens.trim() == self.address
+                    || (is_loopback && port_of(listens) == port_of(&self.address))
+            })
     }
 
     /// Sends a request and returns the body of a 2xx response; anything else becomes a [`Failure`]

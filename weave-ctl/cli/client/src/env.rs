@@ -123,8 +123,7 @@ impl DockerEnv {
     }
 
     /// Returns whether the client reaches Docker over a Unix socket.
-    #[must_use]
-    pub fn client_is_local(&self) -> bool {
+    fn client_is_local(&self) -> bool {
         let client = self.client.as_deref().unwrap_or_default();
         client.is_empty() || client.starts_with("unix://") || client.starts_with('/')
     }

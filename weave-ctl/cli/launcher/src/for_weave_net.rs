@@ -48,6 +48,15 @@ impl ExportDestination {
             bail!("Weave Net is already running; stop it first with its 'weave stop'");
         }
 
+        let restricted = crate::losses::restricted_containers(env).await?;
+        if !restricted.is_empty() {
+            bail!(
+                "Weave Net would not enforce the rules of these containers: {}. Nothing was changed. Stop them, or delete their \
+                 policies, and try again",
+                restricted.join(", ")
+            );
+        }
+
         // Limit the wait and ignore errors, because a hung daemon must not block the return to
         // Weave Net.
         let report =

@@ -12,7 +12,7 @@ use std::time::Duration;
 use weave_daemon::host_key;
 use weave_daemon::inventory::Inventory;
 use weave_daemon::saved_password::SavedPassword;
-use weave_docker::service::standby::sandbox_loss;
+use weave_docker::service::standby::restricted_loss;
 use weave_host_net::bridge::is_port;
 use weave_membership::roster::{Credentials, HostRole};
 use weave_netlink::Netlink;
@@ -100,15 +100,35 @@ async fn of_dependent_containers(env: &Env) -> BTreeSet<String> {
             .into_iter()
             .collect();
 
-    // Ask the daemon as well, because only it knows the sandboxed containers of other runtimes.
-    for record in container::all_records(&env.client().without_waiting(), TIMEOUT).await {
-        let labels = record.container.labels;
-        if labels.is_some_and(|labels| labels.workload.egress.is_some()) {
-            losses.insert(sandbox_loss(&record.container.name));
-        }
-    }
+    let restricted = restricted_containers(env).await.unwrap_or_else(|failure| {
+        failure.print();
+        Vec::new()
+    });
+    losses.extend(restricted.iter().map(|name| restricted_loss(name)));
 
     losses
+}
+
+/// Returns the names of the running containers that a policy or a sandbox label restricts.
+pub(super) async fn restricted_containers(env: &Env) -> Result<Vec<String>, Failure> {
+    let nl = Netlink::current().await?;
+    let restricted = weave_container_net::restricted::find(&nl).await?;
+    if restricted.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let links = nl.links().await?;
+    let records = container::all_records(&env.client().without_waiting(), TIMEOUT).await;
+    let name_of = |nsid| {
+        let mut ports = links.iter().filter(|link| link.peer_nsid == Some(nsid));
+        let record = ports.find_map(|port| records.iter().find(|record| record.port == port.name));
+        // Only the daemon knows the names.
+        record.map_or_else(
+            || format!("in network namespace {nsid}"),
+            |record| record.container.name.clone(),
+        )
+    };
+    Ok(restricted.into_iter().map(name_of).collect())
 }
 
 /// State that a departing host leaves behind in its cluster.

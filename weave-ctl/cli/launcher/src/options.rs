@@ -15,12 +15,13 @@ use weave_daemon::host_key;
 use weave_daemon::options::LaunchOptions;
 use weave_docker::EngineUrl;
 use weave_docker::options::ActivationMode;
+use weave_process::lock::DaemonLock;
 use weave_types::file_names;
 
 use super::launch::layers::ConfigLayers;
 use super::launch::{Flags, saved};
 use super::restart::{self, RunningDaemon};
-use super::{Env, Failure, Outcome, block_on, launch, need_root, note};
+use super::{Env, Failure, Outcome, Paths, block_on, launch, need_root, note};
 use crate::config_file;
 
 /// Time within which everything must work again after a change.
@@ -30,13 +31,27 @@ const RECOVERY_POLL: Duration = Duration::from_millis(200);
 /// Time limit for one report of the daemon.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the configuration of the last start, including computed defaults. If the host has never
-/// started, returns the configuration that a first start would use.
+/// File in the run directory with the options of the latest daemon.
+const RUNNING_OPTIONS: &str = "weave-running-options.json";
+
+/// Returns the options that the daemon uses, including computed defaults. Without a daemon, returns
+/// those of the last start, or those that a first start would use.
 ///
 /// # Errors
 /// If the user is not root, or the configuration can't be read.
 pub fn effective(env: &Env) -> Result<Layer, Failure> {
     need_root()?;
+
+    let run_dir = &env.paths.run_dir;
+    if DaemonLock::holder(run_dir).is_some()
+        && let Some(mut running) = weave_os::file::read_json(&run_dir.join(RUNNING_OPTIONS))
+    {
+        if let Some(report) = report(env) {
+            add_reported(&mut running, &report);
+        }
+        add_saved(&mut running, &env.paths);
+        return Ok(running);
+    }
 
     let layers = match saved::read(&env.paths)? {
         Some(layers) => layers,
@@ -46,11 +61,23 @@ pub fn effective(env: &Env) -> Result<Layer, Failure> {
 
     // An invalid configuration has no computed values, but the user must still be able to see it.
     if let Ok(options) = launch::checked(&layers, env) {
-        add_computed_defaults(&mut effective, &options, report(env).as_ref());
-        add_saved(&mut effective, &options);
+        add_computed_defaults(&mut effective, &layers, &options);
+        add_saved(&mut effective, &env.paths);
     }
 
     Ok(effective)
+}
+
+/// Records the options of the daemon that this process becomes. Some depend on its environment, so
+/// another shell could not work them out again.
+pub(crate) fn record_running(layers: &ConfigLayers, options: &LaunchOptions) -> Outcome {
+    let mut effective = layers.effective()?;
+    add_computed_defaults(&mut effective, layers, options);
+
+    let file = options.paths.run_dir.join(RUNNING_OPTIONS);
+    let content = serde_json::to_vec(&effective).map_err(Failure::error)?;
+    weave_os::file::replace_private(&file, &content)
+        .map_err(|error| failure!("cannot write {}: {error}", file.display()))
 }
 
 /// Gives a value to an option that nobody has set.
@@ -70,13 +97,10 @@ fn path_value(path: Option<&Path>) -> Value {
     json!(path.map(Path::to_string_lossy))
 }
 
-/// Adds the defaults that depend on the host or on other options. Only a running daemon knows some
-/// of them.
-fn add_computed_defaults(effective: &mut Layer, options: &LaunchOptions, report: Option<&Report>) {
+/// Adds the defaults that depend on the host or on other options.
+fn add_computed_defaults(effective: &mut Layer, layers: &ConfigLayers, options: &LaunchOptions) {
     let plugin = options.plugin.as_ref();
     let tls = options.proxy.tls.as_ref();
-    let dns = report.and_then(|report| report.dns.as_ref());
-    let nickname = report.map_or(&options.nickname, |report| &report.router.nick_name);
     let subnet = options
         .ipam
         .as_ref()
@@ -84,18 +108,17 @@ fn add_computed_defaults(effective: &mut Layer, options: &LaunchOptions, report:
     let proxy_addresses: Vec<_> = options.proxy.places.iter().map(|(text, _)| text).collect();
 
     for (key, value) in [
+        ("allow-mcast", json!(options.policy.allow_multicast)),
         (
             "data-dir",
             path_value(Some(options.paths.data_dir.as_path())),
         ),
-        ("dns-listen-address", json!(dns.map(|dns| &dns.address))),
         (
             "docker-api",
             json!(options.docker_api.as_ref().map_or("", EngineUrl::as_str)),
         ),
         ("ipalloc-default-subnet", json!(subnet)),
-        ("name", json!(report.map(|report| &report.router.name))),
-        ("nickname", json!(nickname)),
+        ("nickname", json!(options.nickname)),
         ("plugin", json!(plugin.is_some())),
         (
             "plugin-mesh-socket",
@@ -121,11 +144,38 @@ fn add_computed_defaults(effective: &mut Layer, options: &LaunchOptions, report:
     let prefix = effective.entries.get("ipalloc-range6");
     let origin = prefix.map_or(OptionOrigin::Default, |entry| entry.origin.clone());
     fill(effective, "ipv6", json!(options.ipv6().is_some()), origin);
+
+    if layers.admits_strangers {
+        fill(effective, "no-password", json!(true), OptionOrigin::Saved);
+    }
+}
+
+/// Adds the values that the daemon has chosen since its start.
+fn add_reported(effective: &mut Layer, report: &Report) {
+    let dns = report.dns.as_ref().map(|dns| &dns.address);
+    let proxy = report.proxy.as_ref();
+
+    for (key, value) in [
+        ("dns-listen-address", json!(dns)),
+        ("name", json!(report.router.name)),
+        ("plugin", json!(report.plugin.is_some())),
+        ("proxy", json!(proxy.is_some())),
+    ] {
+        fill(effective, key, value, OptionOrigin::Default);
+    }
+
+    // A host with a key has the name in its admission, whatever the option says.
+    let nickname = json!(report.router.nick_name);
+    if effective.value("nickname") != Some(&nickname) {
+        effective.entries.remove("nickname");
+        fill(effective, "nickname", nickname, OptionOrigin::Saved);
+    }
 }
 
 /// Adds the key and the password that this host uses although no option names them.
-fn add_saved(effective: &mut Layer, options: &LaunchOptions) {
-    let directories = &options.saved_password.directories;
+fn add_saved(effective: &mut Layer, paths: &Paths) {
+    let data_dir = effective.value("data-dir").and_then(Value::as_str);
+    let directories = &saved::directories(paths, data_dir.map(Path::new));
     if let Ok(Some(credentials)) = host_key::load(directories) {
         fill(effective, "host-key", json!(true), OptionOrigin::Saved);
         if credentials.is_locked() {

@@ -91,6 +91,12 @@ pub(crate) fn check_advertised(text: &str, container_ranges: &[IpNetwork]) -> Re
     }
 }
 
+/// Returns whether an address, which may have a port, always leads to the host that dials it.
+pub(crate) fn is_loopback(text: &str) -> bool {
+    let (host, _) = split(text);
+    host == "localhost" || check(text).is_ok_and(|ip| ip.is_some_and(|ip| ip.is_loopback()))
+}
+
 /// Returns whether this host can resolve a name, which may have a port.
 pub(crate) async fn resolves(text: &str) -> bool {
     let (host, _) = split(text);

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use weave_docker::service::RESTART_SENTINEL;
+use weave_http::CONTROL_SOCKET;
 use weave_membership::roster::token::is_address;
 
 use super::launch::DEFAULT_RANGE;
@@ -26,6 +27,8 @@ pub(super) const COMMAND: &str = "plugin-v2-launch";
 const SENTINEL: &str = "/restart.sentinel";
 /// Data directory, below the root of the host.
 const DATA_DIR: &str = "var/lib/weave";
+/// Run directory, below the root of the host.
+const RUN_DIR: &str = "run/weave";
 /// Time limit for Docker's information about the swarm.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -78,6 +81,7 @@ pub(crate) fn launch() -> Outcome {
     let root = PathBuf::from(lookup("HOST_ROOT").unwrap_or_else(|| "/host".to_owned()));
     let range = lookup("IPALLOC_RANGE").unwrap_or_else(|| DEFAULT_RANGE.to_owned());
     mount_proc_sys(&root);
+    std::fs::create_dir_all(root.join(RUN_DIR)).map_err(cannot_start)?;
 
     let start = if Path::new(SENTINEL).exists() {
         PluginStart::Again
@@ -158,7 +162,9 @@ fn arguments(
         .find(|name| !name.is_empty());
 
     let http_addr = lookup("WEAVE_HTTP_ADDR").unwrap_or_else(|| "127.0.0.1:6784".to_owned());
-    let status_addr = lookup("WEAVE_STATUS_ADDR").unwrap_or_else(|| "0.0.0.0:6782".to_owned());
+    // The plugin has a run directory of its own, so add a socket where the host's commands look.
+    let socket = root.join(RUN_DIR).join(CONTROL_SOCKET);
+    let http_addr = format!("{http_addr},{}", socket.display());
     let log_level = lookup("LOG_LEVEL").unwrap_or_else(|| "info".to_owned());
 
     let mut args = vec![
@@ -166,7 +172,6 @@ fn arguments(
         "--foreground".to_owned(),
         flag("port", "6783"),
         flag("http-addr", &http_addr),
-        flag("status-addr", &status_addr),
         flag("log-level", &log_level),
         flag("ipalloc-range", range),
         flag("data-dir", &root.join(DATA_DIR).display().to_string()),
@@ -228,6 +233,7 @@ mod tests {
         let line = args.join(" ");
         for part in [
             "launch --foreground --port=6783 ",
+            " --http-addr=127.0.0.1:6784,/nowhere/run/weave/control.sock ",
             " --data-dir=/nowhere/var/lib/weave ",
             " --ipalloc-range=10.40.0.0/16 ",
             " --nickname=h2 --plugin-v2-multicast=true --no-dns --conn-limit 3 --no-discovery 172.30.0.1",

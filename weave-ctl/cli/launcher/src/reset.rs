@@ -1,8 +1,8 @@
 //! Leaves the cluster, and removes everything that weave created on this host (cli.md 4.16).
 //!
 //! [`reset`] hands this host's addresses to a peer, stops the daemon, and then deletes its devices,
-//! firewall rules and files. A removal that fails only causes a warning, so that a half-broken host
-//! can still be cleaned up.
+//! firewall rules and files. Containers that policies restrict are cut off first. Any other removal
+//! that fails only causes a warning, so that a half-broken host can still be cleaned up.
 
 use std::io;
 use std::net::IpAddr;
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use weave_api_types::network::NamedNetwork;
 use weave_client::client::DaemonClient;
 use weave_client::presence::{has_data, is_standby_file, our_files};
+use weave_container_net::restricted;
 use weave_daemon::standby;
 use weave_docker::plugin::network::KeepFor;
 use weave_docker::plugin::record::{PluginRecord, is_in_use};
@@ -86,6 +87,9 @@ pub async fn reset(settings: &ResetSettings, env: &Env) -> Outcome {
 
     // The lock prevents a launch during the removal.
     let lock = DaemonLock::acquire(&paths.run_dir).map_err(Failure::error)?;
+    restricted::cut_off(&Netlink::current().await?).await.map_err(|error| {
+        failure!("cannot cut off the containers that policies restrict, so their rules stay: {error}. Stop them, and run 'weave reset --force'")
+    })?;
     warn_on_error(disconnect_members(&networks).await);
     remove_all(paths, &env.bridge).await;
     warn_on_error(saved::forget(paths));
@@ -258,8 +262,6 @@ pub(super) async fn remove_tunnels(nl: &Netlink, bridge: &str) -> Result<(), Net
 
 /// Removes unpinned BPF programs from all interfaces, and weave's rules from the packet filter.
 pub(super) async fn remove_filters_and_rules(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
-    warn_on_error(weave_container_net::container_guard::remove_all(nl).await);
-
     for link in nl.links().await? {
         // Leave the qdisc on containers' ports. It is slow to delete, and disappears with the port
         // anyway.

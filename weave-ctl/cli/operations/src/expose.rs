@@ -7,6 +7,7 @@
 use weave_api_types::v1::addresses::AddressUse;
 use weave_endpoints::WantedAddress;
 use weave_endpoints::host::{AddHostAddresses, RemoveHostAddresses};
+pub use weave_firewall::expose::Forwarding;
 use weave_firewall::gateway::Use;
 use weave_host_net::{overlap, resolved};
 use weave_netlink::{NetError, Netlink};
@@ -17,10 +18,8 @@ use super::{Env, Failure, need_root, note};
 /// Which traffic an exposed address of this host accepts.
 #[derive(Debug, Clone, Copy)]
 pub enum ExposeAccess {
-    /// All traffic, with source addresses translated to and from other networks.
-    Masqueraded,
-    /// All traffic, untranslated.
-    Routed,
+    /// All traffic of this host, and what it forwards.
+    All(Forwarding),
     /// Only the traffic of this host's `weave service` ports.
     ServicesOnly,
 }
@@ -132,13 +131,15 @@ pub(super) async fn add(
         return Ok(Vec::new());
     }
 
+    let (purpose, masquerade, route) = match access {
+        ExposeAccess::All(how) => (AddressUse::Expose, how.masquerade, how.is_routed),
+        ExposeAccess::ServicesOnly => (AddressUse::Service, true, false),
+    };
     let request = AddHostAddresses {
         wanted: wanted.to_vec(),
-        purpose: match access {
-            ExposeAccess::Masqueraded | ExposeAccess::Routed => AddressUse::Expose,
-            ExposeAccess::ServicesOnly => AddressUse::Service,
-        },
-        masquerade: !matches!(access, ExposeAccess::Routed),
+        purpose,
+        masquerade,
+        route,
         name: naming.name.map(str::to_owned),
         with_dns: naming.with_dns,
     };

@@ -3,7 +3,7 @@
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::post;
-use weave_firewall::expose::Masquerade;
+use weave_firewall::expose::Forwarding;
 use weave_firewall::gateway::Use;
 use weave_http::reply;
 use weave_node::RequestError;
@@ -36,13 +36,12 @@ async fn expose(
             ))
         })?,
     };
-    let masquerade = if skip_nat {
-        Masquerade::Off
-    } else {
-        Masquerade::On
+    let forwarding = Forwarding {
+        masquerade: !skip_nat,
+        is_routed: false,
     };
 
-    let exposed = host.expose(&[cidr], Use::Expose, masquerade).await;
+    let exposed = host.expose(&[cidr], Use::Expose, forwarding).await;
     exposed.map_err(expose_error)?;
     Ok(reply::no_content())
 }

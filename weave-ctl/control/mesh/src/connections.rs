@@ -144,7 +144,7 @@ impl Mesh {
 
         let remote = handshake.features.name;
         let remote_uid = handshake.features.uid;
-        if self.connections.contains(conn) {
+        if self.connections.contains(conn) || self.refuse_if_stranger(call.now, &handshake) {
             return;
         }
 

@@ -43,6 +43,7 @@ use super::routes::Routes;
 use super::short_ids::ClaimEffect;
 use super::signed_unicasts::ReplayWindows;
 use super::signing::MemberKeys;
+use super::strangers::Strangers;
 use super::summary::PeerSummary;
 use super::targets::{DialTargets, ResolvedPeer, canonical};
 use super::udp::UdpPeers;
@@ -150,6 +151,7 @@ pub struct Mesh {
     pub(super) relayed_channels: RelayedChannels,
     pub(super) replays: ReplayWindows,
     pub(super) udp: UdpPeers,
+    pub(super) strangers: Strangers,
     pub(super) pending_gossip: PendingGossip,
     pub(super) flooding: FloodQueue,
     /// Records and full states requested from neighbours.
@@ -197,6 +199,7 @@ impl Mesh {
             relayed_channels: RelayedChannels::default(),
             replays: ReplayWindows::default(),
             udp: UdpPeers::default(),
+            strangers: Strangers::default(),
             pending_gossip: PendingGossip::default(),
             flooding: FloodQueue::default(),
             requests: PendingRequests::default(),

@@ -286,6 +286,10 @@ impl Mesh {
                 self.on_release(call, conn);
                 Ok(())
             }
+            MeshMessage::Stranger(ip) => {
+                self.close(call, conn, super::strangers::refusal(ip));
+                Ok(())
+            }
             MeshMessage::NameTaken(holder) => {
                 self.send_heartbeat_now(call.now, conn);
                 self.on_collision_report(call.now, *holder);

@@ -137,6 +137,7 @@ mod signed_unicasts;
 pub mod signing;
 pub(crate) mod sizes;
 pub mod status;
+mod strangers;
 pub mod summary;
 pub mod targets;
 pub mod token_bucket;

@@ -3,6 +3,8 @@
 //! Each message starts with a one-byte *tag* that gives its kind. `MeshMessage` encodes and decodes
 //! them. Gossip, broadcasts and unicasts wrap their payload in a `GossipEnvelope`.
 
+use std::net::IpAddr;
+
 use weave_types::name::PeerName;
 
 use super::gob::{Decoder, Encoder, GobError, GobType, put_bytes, put_uint};
@@ -75,6 +77,8 @@ pub enum MeshMessage {
     Key(String),
     /// Tag 20, only in a partial mesh: the sender does not need the connection.
     Release,
+    /// Tag 21: the sender has no password, and refuses the recipient because of this address.
+    Stranger(IpAddr),
 }
 
 const HEARTBEAT: u8 = 0;
@@ -91,6 +95,8 @@ const PASSWORD: u8 = 18;
 const KEY: u8 = 19;
 /// Not part of Weave Net's protocol.
 const RELEASE: u8 = 20;
+/// Not part of Weave Net's protocol; Weave Net logs and ignores the message.
+const STRANGER: u8 = 21;
 
 impl MeshMessage {
     /// Decodes a message body (without length, decrypted).
@@ -133,6 +139,10 @@ impl MeshMessage {
                 .map(Self::Password),
             KEY => String::from_utf8(payload.to_vec()).ok().map(Self::Key),
             RELEASE => Some(Self::Release),
+            STRANGER => str::from_utf8(payload)
+                .ok()
+                .and_then(|text| text.parse().ok())
+                .map(Self::Stranger),
             _ => None,
         })
     }
@@ -160,6 +170,7 @@ impl MeshMessage {
             Self::NameTaken(holder) => [&[NAME_TAKEN], holder.encode().as_slice()].concat(),
             Self::Password(proof) => [&[PASSWORD], proof.as_bytes().as_slice()].concat(),
             Self::Release => vec![RELEASE],
+            Self::Stranger(ip) => [&[STRANGER], ip.to_string().as_bytes()].concat(),
             Self::Key(proof) => [&[KEY], proof.as_bytes()].concat(),
         }
     }

@@ -285,7 +285,8 @@ impl Mesh {
             })
         });
 
-        connections.chain(targets).collect()
+        let strangers = self.strangers.status(now);
+        connections.chain(targets).chain(strangers).collect()
     }
 
     /// Returns whether a dial target is neither a direct peer nor an address at which other peers

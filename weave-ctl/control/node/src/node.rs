@@ -83,6 +83,8 @@ pub struct Config {
     pub is_name_given: bool,
     /// Whether peers that other peers report are dialled.
     pub discovery: bool,
+    /// Whether hosts at public addresses are refused unless the user or a peer has named them.
+    pub refuses_strangers: bool,
     /// Further addresses at which other hosts reach this one.
     pub advertised: Vec<SocketAddr>,
     /// Maximum number of connections; 0 for no limit.
@@ -212,6 +214,9 @@ fn restore_mesh(
     };
     let mut mesh = Mesh::new(settings, time.now);
     mesh.start_version_at(time.unix_ms);
+    if config.refuses_strangers {
+        mesh.refuse_strangers();
+    }
     // A partial mesh needs sleeve. Without it, a host can exchange frames only with its neighbours,
     // or through relays that can read them.
     if config.paths.has_sleeve {

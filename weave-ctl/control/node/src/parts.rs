@@ -303,6 +303,7 @@ impl NodeGossip {
             mesh: &self.mesh,
             allocator: self.parts.addresses.as_ref().map(HostAllocator::allocator),
             names: self.parts.names.as_ref().map(NameTable::names),
+            roster: self.parts.trust.roster(),
         };
         (&mut self.parts.policy, context)
     }

@@ -32,6 +32,7 @@ use std::time::Duration;
 use serde_json::Value;
 use weave_ipam::allocator::Allocator;
 use weave_membership::roster::Credentials;
+use weave_membership::roster::Roster;
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::core::Mesh;
 use weave_names::names::Names;
@@ -58,6 +59,7 @@ use reuse::Quarantined;
 pub use secondary::{ContainerInterfaces, OtherInterfaces};
 use waiting::{EnforcementWaiter, WaitSubject};
 
+use crate::trust::report_name;
 use crate::{
     InvalidValue, NodeOutput, Reply, RequestError, RequestId, SavedNodeState, Time, Updates,
 };
@@ -121,6 +123,7 @@ pub(crate) struct PolicyContext<'a> {
     pub(crate) mesh: &'a Mesh,
     pub(crate) allocator: Option<&'a Allocator>,
     pub(crate) names: Option<&'a Names>,
+    pub(crate) roster: Option<&'a Roster>,
 }
 
 impl PolicyContext<'_> {
@@ -134,6 +137,44 @@ impl PolicyContext<'_> {
     fn nickname(&self, host: PeerName) -> String {
         let peer = self.mesh.peer(host);
         peer.map_or_else(|| host.to_string(), |peer| peer.nickname.clone())
+    }
+
+    /// Returns the hosts of the cluster that cannot confirm a change now, because they are absent or
+    /// run Weave Net.
+    fn silent_hosts(&self) -> BTreeSet<PeerName> {
+        let mut hosts = self.roster.map(Roster::names).unwrap_or_default();
+        if self.roster.and_then(Roster::lock_record).is_none() {
+            hosts.extend(
+                self.owners()
+                    .into_iter()
+                    .filter(|owner| !self.mesh.has_left(*owner)),
+            );
+            hosts.extend(self.mesh.peers().map(|peer| peer.name));
+        }
+
+        hosts.retain(|host| !self.can_confirm(*host));
+        hosts
+    }
+
+    /// Returns the warning that a host has not confirmed a change.
+    fn unconfirmed(&self, host: PeerName) -> String {
+        let mut members = self
+            .roster
+            .into_iter()
+            .flat_map(|roster| roster.hosts().values());
+        let member = members.find(|member| member.name == host);
+        let name = member.map_or_else(
+            || report_name(self.mesh, host),
+            |member| member.nickname.clone(),
+        );
+
+        if self.mesh.peer(host).is_none() {
+            format!("host {name} is unreachable, and gets the change when it connects")
+        } else if self.mesh.is_weave_net(host) {
+            format!("host {name} runs Weave Net, which enforces no policy")
+        } else {
+            format!("host {name} has not confirmed the change: run 'weave doctor' there")
+        }
     }
 
     fn can_confirm(&self, host: PeerName) -> bool {
@@ -446,10 +487,12 @@ impl Policy {
                     .apply(unix_ms, documents)
                     .map_err(RequestError::bad)?;
                 self.documents_found();
+                subject = WaitSubject::Documents;
             }
             PolicyRequest::Delete(ids) => {
                 records.delete(unix_ms, ids).map_err(RequestError::bad)?;
                 self.documents_found();
+                subject = WaitSubject::Documents;
             }
             PolicyRequest::Leave => {
                 self.has_left = true;

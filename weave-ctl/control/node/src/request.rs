@@ -117,8 +117,8 @@ pub enum NodeRequest {
     SetNodes(NodeList),
     /// Command about host keys.
     Trust(TrustRequest),
-    /// Asks the hosts that have not confirmed the revocation of this key yet, and lists them.
-    Confirmations(weave_membership::roster::PublicKey),
+    /// Asks the hosts that have not confirmed a change yet, and lists them.
+    Confirmations(crate::trust::RosterChange),
     /// Registers a DNS name. With `unless_removed`, a name that the user has removed is skipped.
     AddName {
         owner: OwnerId,
@@ -283,7 +283,7 @@ replies! {
     Revoked(Revoked),
     HostGrants(HostGrants),
     AppliedRevocation(AppliedRevocation),
-    /// Nicknames of the hosts that have not confirmed a revocation; `None` if it is not in force.
+    /// Nicknames of the hosts that have not confirmed a change; `None` if it is not in force.
     Unconfirmed(Option<Vec<String>>),
     NodeIdentity(NodeIdentity),
     Locked(Locked),

@@ -23,6 +23,7 @@ use std::sync::{Arc, OnceLock};
 
 pub use commands::TrustRequest;
 pub(crate) use commands::{TrustContext, report_name};
+pub use confirmations::RosterChange;
 use weave_membership::lease;
 use weave_membership::members::Members;
 use weave_membership::roster::{
@@ -101,7 +102,7 @@ pub(crate) struct HostTrust {
     mismatched: BTreeSet<PeerName>,
     /// Received messages about leases, with their signers.
     lease_messages: Vec<(PublicKey, lease::LeaseMessage)>,
-    confirmations: confirmations::RevocationConfirmations,
+    confirmations: confirmations::RecordConfirmations,
 }
 
 impl HostTrust {
@@ -125,7 +126,7 @@ impl HostTrust {
             is_on_hold: false,
             mismatched: BTreeSet::new(),
             lease_messages: Vec::new(),
-            confirmations: confirmations::RevocationConfirmations::default(),
+            confirmations: confirmations::RecordConfirmations::default(),
         }
     }
 
@@ -141,7 +142,7 @@ impl HostTrust {
         }
     }
 
-    fn roster(&self) -> Option<&Roster> {
+    pub(crate) fn roster(&self) -> Option<&Roster> {
         Some(&self.credentials()?.roster)
     }
 
@@ -359,7 +360,7 @@ impl HostTrust {
         now: i64,
         key: PublicKey,
         id: Fingerprint,
-        host: Applicant,
+        mut host: Applicant,
         owners: &BTreeSet<PeerName>,
     ) -> Result<(), AdmissionRefusal> {
         let ours = self.credentials().ok_or(AdmissionRefusal::UnknownToken)?;
@@ -392,6 +393,13 @@ impl HostTrust {
         }
         if !is_safe_in_shell(&host.nickname) {
             return Err(AdmissionRefusal::Nickname);
+        }
+        // Ephemeral hosts start from one image, and nobody is there to choose another name.
+        if invitation.absence.is_some() && ours.roster.has_nickname(&host.nickname) {
+            host.nickname = format!("{:.54}-{key:.8}", host.nickname);
+        }
+        if ours.roster.has_nickname(&host.nickname) {
+            return Err(AdmissionRefusal::NicknameTaken);
         }
 
         let admission = RosterStatement::Admit {

@@ -36,6 +36,7 @@ pub fn config() -> Config {
         advertised: Vec::new(),
         discovery: true,
         conn_limit: 0,
+        refuses_strangers: false,
         full_mesh_limit: usize::MAX,
         targets: weave_node::PeersToDial::default(),
         passwords: None,

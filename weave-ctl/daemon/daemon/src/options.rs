@@ -49,6 +49,8 @@ pub struct LaunchOptions {
     /// Password that encrypts traffic between peers; never empty. The daemon moves it out at
     /// startup, leaving `None` here.
     pub password: Option<Password>,
+    /// Whether a host without a password or key accepts peers at any address.
+    pub admits_strangers: bool,
     /// Whether the host must have a host key, or must not. With `None`, it adopts one when its
     /// cluster migrates to host keys.
     pub host_key: Option<bool>,

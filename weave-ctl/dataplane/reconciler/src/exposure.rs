@@ -15,7 +15,7 @@ use tokio::sync::{Mutex, watch};
 use weave_api_types::service::HostAddress;
 use weave_firewall::barrier;
 use weave_firewall::barrier::{MarkingSupport, SourceHiding};
-use weave_firewall::expose::{self, ExposedAddress, Masquerade};
+use weave_firewall::expose::{self, ExposedAddress, Forwarding};
 use weave_firewall::gateway::{self, GatewayBridges, Use};
 use weave_firewall::managed::ManagedTable;
 use weave_host_net::ipv6;
@@ -353,10 +353,9 @@ impl Exposure {
         &self,
         cidrs: &[IpNetwork],
         purpose: Use,
-        masquerade: Masquerade,
+        forwarding: Forwarding,
     ) -> Result<bool, RequestError> {
-        let masquerade = masquerade == Masquerade::On;
-        let add = |list: &mut _, cidr| expose::add_use(list, cidr, purpose, masquerade);
+        let add = |list: &mut _, cidr| expose::add_use(list, cidr, purpose, forwarding);
         // Only `weave expose` reinstalls the rules when nothing has changed. The other uses are
         // requested for every container or service, so they have to be cheap.
         self.change(cidrs, add, purpose == Use::Expose).await
@@ -646,6 +645,6 @@ fn mark_for_dns(list: &mut [ExposedAddress], cidr: IpNetwork) {
 /// Returns whether it is safe for the bridge to have an address, given the installed firewall
 /// `rules`. A restricted address without its rules would accept traffic from everybody.
 fn may_exist(address: &ExposedAddress, rules: &str) -> bool {
-    let is_open = address.uses.contains(&Use::Expose) && !address.leads_to_named_network();
+    let is_open = address.access() == Some(Use::Expose) && !address.leads_to_named_network();
     is_open || !gateway::listed_uses(rules, address.cidr).is_empty()
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use weave_api_types::Report;
-use weave_firewall::expose::Masquerade;
+use weave_firewall::expose::Forwarding;
 use weave_firewall::gateway::Use;
 use weave_firewall::refused;
 use weave_host_net::{ipv6, overlap};
@@ -262,8 +262,10 @@ impl HostHandle {
         &self,
         cidrs: &[IpNetwork],
         purpose: Use,
-        masquerade: Masquerade,
+        mut forwarding: Forwarding,
     ) -> Result<(), RequestError> {
+        forwarding.is_routed |= self.config().always_routes();
+
         // Check only new addresses. Every container asks for its gateway again, and that must not
         // cost a whole report.
         let present = self.addresses(Use::Service);
@@ -281,7 +283,7 @@ impl HostHandle {
                 .await?;
         }
 
-        if self.0.exposure.expose(cidrs, purpose, masquerade).await? {
+        if self.0.exposure.expose(cidrs, purpose, forwarding).await? {
             self.settle().await?;
             // Apply the policy to the new addresses. Any warnings are left to `status` and
             // `doctor`.

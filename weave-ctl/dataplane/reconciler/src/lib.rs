@@ -63,6 +63,8 @@ pub struct Config {
     pub uses_docker: bool,
     /// Whether this host is a Kubernetes node.
     pub is_kubernetes: bool,
+    /// Whether this host has started with a host key, and so need not behave like Weave Net.
+    pub has_host_key: bool,
     /// Overlay MTU in bytes; `None` to derive it from the underlay.
     pub mtu: Option<u32>,
     /// Address range of the whole cluster; `None` without address allocation.
@@ -86,6 +88,12 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns whether an exposed subnet is open to other machines without being asked to, as in
+    /// Weave Net.
+    fn always_routes(&self) -> bool {
+        self.is_kubernetes || !self.has_host_key
+    }
+
     /// Returns the UDP port on which this host receives VXLAN. Only the device for that port floods
     /// frames of unknown destination; otherwise they would be sent twice.
     fn vxlan_port(&self) -> u16 {

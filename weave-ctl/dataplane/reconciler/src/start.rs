@@ -224,7 +224,11 @@ impl GuardedHost {
         };
         let old = self.bridge.as_ref().and_then(ipv6::stored_range);
         let rules = gateway::rules(self.nl.ns()).await.unwrap_or_default();
-        let exposed = expose::merge_exposed(saved, &on_bridge, old, &rules);
+        let mut exposed = expose::merge_exposed(saved, &on_bridge, old, &rules);
+        for address in &mut exposed {
+            address.is_routed |=
+                config.always_routes() && address.uses.contains(&gateway::Use::Expose);
+        }
 
         // Change the containers' addresses now, because names are later registered for whatever
         // addresses they have, and those of the old range must be gone by then.

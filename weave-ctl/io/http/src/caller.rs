@@ -1,7 +1,8 @@
 //! Identifies the user behind a connection by asking the kernel, which knows the owner of every
 //! socket on this host, including TCP sockets.
 //!
-//! The result is a `Caller`, which determines the connection's access rights and quota.
+//! The result is a `Caller`, which determines the connection's quota, and on a Unix socket its
+//! access rights.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};

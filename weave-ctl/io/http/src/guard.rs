@@ -186,10 +186,12 @@ pub(crate) fn refuse_over_quota() -> Router {
     })
 }
 
-fn operator_advice() -> String {
+/// Returns the reason for refusing a reader's request that needs an operator.
+#[must_use]
+pub fn operator_advice() -> String {
     format!(
-        "only root may change this: use sudo, or, as a member of the group '{GROUP}', weave's socket \
-         (WEAVE_HTTP_ADDR=/run/weave/{CONTROL_SOCKET})"
+        "only root and the group '{GROUP}' may do this, and only on weave's Unix socket: use sudo, and give curl \
+         --unix-socket /run/weave/{CONTROL_SOCKET}"
     )
 }
 
@@ -206,7 +208,7 @@ pub(crate) fn read_only(router: Router) -> Router {
 
         // Rendering a template can take unbounded time and memory, so readers only get JSON.
         if request.uri().path() == "/report" && !reply::wants_json(request.headers()) {
-            let text = "only root may send a template: use 'weave report -f', or 'Accept: application/json'";
+            let text = "only the Unix socket takes a template: use 'weave report -f', or 'Accept: application/json'";
             return reply::refusal(request.uri(), ErrorCode::Forbidden, text);
         }
 

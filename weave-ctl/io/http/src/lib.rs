@@ -12,5 +12,5 @@ pub mod reply;
 mod serve;
 
 pub use caller::{Caller, CallerProcess};
-pub use guard::HttpGuard;
+pub use guard::{HttpGuard, operator_advice};
 pub use serve::{BindError, CONTROL_SOCKET, Listener, serve};

@@ -1,7 +1,7 @@
 //! HTTP server: listening sockets, time and size limits for clients, and graceful shutdown.
 //!
-//! [`serve`] accepts connections on a [`Listener`], asks the kernel who the caller is, and picks
-//! the router for that caller: the full one, a read-only one, or one that refuses everything.
+//! [`serve`] accepts connections on a [`Listener`], and picks the router for each: the full one on
+//! a Unix socket, and on TCP a read-only one, or one that refuses everything.
 
 use std::io;
 use std::net::SocketAddr;
@@ -146,18 +146,12 @@ impl Listener {
                 let (stream, remote) = listener.accept().await?;
                 stream.set_nodelay(true)?;
 
+                // TCP only reads, even for root: every container with the host's network can
+                // connect as root, and so can the clients of any proxy that root runs.
                 let caller = Caller::over_tcp(&stream, remote);
-                let access = match caller {
-                    Caller::Root => Some(Access::Root),
-                    _ if self
-                        .guard
-                        .as_ref()
-                        .is_some_and(|g| g.is_refused(&stream, remote)) =>
-                    {
-                        None
-                    }
-                    _ => Some(Access::Reader),
-                };
+                let guard = self.guard.as_ref();
+                let is_refused = guard.is_some_and(|guard| guard.is_refused(&stream, remote));
+                let access = (!is_refused).then_some(Access::Reader);
 
                 AcceptedHttpConnection {
                     stream: Box::new(stream),

@@ -15,11 +15,12 @@ use weave_api_types::v1::cluster::{
 };
 use weave_ipam::adopt::AdoptionOutcome;
 use weave_ipam::operations::{AddressPreference, ClaimOptions};
-use weave_membership::roster::{Fingerprint, PublicKey, SecretKey};
+use weave_membership::roster::{Fingerprint, SecretKey};
 use weave_mesh::crypto::Password;
 use weave_names::entry::{DnsEntryId, DnsEntryState, NameScope};
 use weave_names::names::NameFilter;
 use weave_node::policy::{Labelling, PolicyRequest, PolicyView};
+use weave_node::trust::RosterChange;
 use weave_node::{NodeReport, NodeRequest, PeersToDial, ReportDetail, RequestError, TrustRequest};
 use weave_policy::document::{Document, DocumentId};
 use weave_policy::records::Endpoint;
@@ -540,15 +541,15 @@ impl NodeHandle {
             .await
     }
 
-    /// Asks the other members to confirm the revocation of a key, and returns the nicknames of
+    /// Asks the other members to confirm a change of the roster, and returns the nicknames of
     /// the members that haven't confirmed it yet.
     ///
     /// # Errors
-    /// If the key is not revoked.
-    pub async fn unconfirmed(&self, key: PublicKey) -> Result<Vec<String>, RequestError> {
-        let unconfirmed: Option<Vec<String>> = self.ask(NodeRequest::Confirmations(key)).await?;
+    /// If the change is not in force.
+    pub async fn unconfirmed(&self, change: RosterChange) -> Result<Vec<String>, RequestError> {
+        let unconfirmed: Option<Vec<String>> = self.ask(NodeRequest::Confirmations(change)).await?;
         unconfirmed
-            .ok_or_else(|| RequestError::bad("the revocation has become void: see 'weave hosts'"))
+            .ok_or_else(|| RequestError::bad("the change has become void: see 'weave hosts'"))
     }
 
     /// Applies a revocation record that `weave revoke` printed on another host.

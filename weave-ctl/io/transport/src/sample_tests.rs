@@ -135,4 +135,5 @@ fn the_recorded_sample_of_joining_is_only_extended() {
             Unacceptable,
         ],
     );
+    sample.check_json("refusal of a nickname", &NicknameTaken);
 }

@@ -23,6 +23,7 @@ pub mod ps;
 pub mod range_change;
 pub mod reply_route;
 pub mod resolv_conf;
+pub mod restricted;
 pub mod secondary;
 
 pub use error::ContainerError;

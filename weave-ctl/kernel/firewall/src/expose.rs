@@ -26,13 +26,13 @@ pub const OWNER: &str = "weave:expose";
 /// Metric of the routes that the kernel creates for IPv6 addresses (`IP6_RT_PRIO_ADDRCONF`).
 const IPV6_METRIC: u32 = 256;
 
-/// Whether the host translates the source of traffic that it routes from and to an exposed subnet.
+/// How the host forwards traffic from and to an exposed subnet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Masquerade {
-    /// The source becomes an address of the host.
-    On,
-    /// The source is kept.
-    Off,
+pub struct Forwarding {
+    /// Whether the source becomes an address of the host.
+    pub masquerade: bool,
+    /// Whether other machines and networks may open connections into the subnet.
+    pub is_routed: bool,
 }
 
 /// Subnet of a named network. The host doesn't route outside traffic into it.
@@ -76,6 +76,10 @@ pub struct ExposedAddress {
     /// Whether [`Use::Expose`] masquerades traffic between the subnet and other networks with an
     /// address of this host.
     pub masquerade: bool,
+    /// Whether [`Use::Expose`] opens the subnet to other machines and networks, and not only to this
+    /// host.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_routed: bool,
     /// Purposes for which the address is needed.
     pub uses: BTreeSet<Use>,
     /// The [`named_subnets`] of the address. They are saved, because a daemon restores the address
@@ -89,12 +93,13 @@ pub struct ExposedAddress {
 }
 
 impl ExposedAddress {
-    /// Creates an exposed address with a single use.
+    /// Creates an exposed address with a single use, which is routed as in Weave Net.
     #[must_use]
     pub fn new(cidr: IpNetwork, purpose: Use, masquerade: bool) -> Self {
         Self {
             cidr,
             masquerade,
+            is_routed: purpose == Use::Expose,
             uses: [purpose].into(),
             named: BTreeSet::new(),
             with_dns: false,
@@ -115,13 +120,13 @@ impl ExposedAddress {
     }
 
     /// Returns the use that determines the firewall rules. That is the most permissive of the
-    /// address's uses, but at most [`Use::Gateway`] on a named network.
+    /// address's uses, but at most [`Use::Gateway`] unless it is routed and on the default network.
     #[must_use]
     pub fn access(&self) -> Option<Use> {
-        let limit = if self.network().is_some() {
-            Use::Gateway
-        } else {
+        let limit = if self.is_routed && self.network().is_none() {
             Use::Expose
+        } else {
+            Use::Gateway
         };
         self.uses.last().map(|widest| limit.min(*widest))
     }
@@ -141,16 +146,27 @@ impl ExposedAddress {
 }
 
 /// Adds a use to an address, and the address to the list if it is new. Only [`Use::Expose`] changes
-/// `masquerade`.
-pub fn add_use(list: &mut Vec<ExposedAddress>, cidr: IpNetwork, purpose: Use, masquerade: bool) {
-    match list.iter_mut().find(|known| known.cidr == cidr) {
-        Some(known) => {
-            known.uses.insert(purpose);
-            if purpose == Use::Expose {
-                known.masquerade = masquerade;
-            }
+/// how it forwards.
+pub fn add_use(
+    list: &mut Vec<ExposedAddress>,
+    cidr: IpNetwork,
+    purpose: Use,
+    forwarding: Forwarding,
+) {
+    let Forwarding {
+        masquerade,
+        is_routed,
+    } = forwarding;
+    if list.iter().all(|known| known.cidr != cidr) {
+        list.push(ExposedAddress::new(cidr, purpose, masquerade));
+    }
+
+    for known in list.iter_mut().filter(|known| known.cidr == cidr) {
+        known.uses.insert(purpose);
+        if purpose == Use::Expose {
+            known.masquerade = masquerade;
+            known.is_routed = is_routed;
         }
-        None => list.push(ExposedAddress::new(cidr, purpose, masquerade)),
     }
 }
 
@@ -163,6 +179,7 @@ pub fn remove_use(list: &mut Vec<ExposedAddress>, cidr: IpNetwork, purpose: Opti
             || known.uses.remove(&purpose.unwrap_or(Use::Expose))
             || purpose.is_some();
         known.with_dns &= known.uses.contains(&Use::Expose);
+        known.is_routed &= known.uses.contains(&Use::Expose);
 
         is_kept && !known.uses.is_empty()
     });
@@ -330,6 +347,7 @@ pub fn merge_exposed(
         .map(|cidr| ExposedAddress {
             cidr: *cidr,
             masquerade: true,
+            is_routed: false,
             uses: Some(gateway::listed_uses(rules, *cidr))
                 .filter(|uses| !uses.is_empty())
                 .unwrap_or_else(|| [Use::Expose].into()),
@@ -362,6 +380,13 @@ mod tests {
 
     fn exposed(cidr: &str, masquerade: bool) -> ExposedAddress {
         ExposedAddress::new(cidr.parse().unwrap(), Use::Expose, masquerade)
+    }
+
+    fn adopted(cidr: &str) -> ExposedAddress {
+        ExposedAddress {
+            is_routed: false,
+            ..exposed(cidr, true)
+        }
     }
 
     #[tokio::test]
@@ -412,20 +437,12 @@ mod tests {
         );
 
         let on_bridge = ["10.77.0.1/24", "10.32.0.5/12"].map(|c| c.parse().unwrap());
-        let all = [
-            saved[0].clone(),
-            saved[1].clone(),
-            exposed("10.77.0.1/24", true),
-        ];
+        let all = [saved[0].clone(), saved[1].clone(), adopted("10.77.0.1/24")];
         assert_eq!(merge_exposed(&saved, &on_bridge, None, ""), all);
 
         let range = Ipv6Range::new("10.32.0.0/12".parse().unwrap(), "fd77::/64").ok();
         let on_bridge = ["fd77::5/64", "fd00:1::1/64"].map(|c| c.parse().unwrap());
-        let all = [
-            saved[0].clone(),
-            saved[1].clone(),
-            exposed("fd00:1::1/64", true),
-        ];
+        let all = [saved[0].clone(), saved[1].clone(), adopted("fd00:1::1/64")];
         assert_eq!(merge_exposed(&saved, &on_bridge, range, ""), all);
     }
 

@@ -409,6 +409,27 @@ pub struct DnsEntry {
 }
 
 impl Report {
+    /// Returns the nicknames of the members, and of the owners of addresses, that are unreachable.
+    #[must_use]
+    pub fn unreachable_hosts(&self) -> Vec<&str> {
+        let hosts = self.cluster.iter().flat_map(|cluster| &cluster.hosts);
+        let members = hosts
+            .filter(|host| !host.role.is_excluded() && host.last_seen_seconds != Some(0))
+            .map(|host| host.nick_name.as_str());
+
+        let ring = self.ipam.iter().flat_map(|ipam| &ipam.entries);
+        let owners = ring.filter(|entry| !entry.is_known_peer).map(|entry| {
+            if entry.nickname.is_empty() {
+                &entry.peer
+            } else {
+                &entry.nickname
+            }
+        });
+
+        let all: BTreeSet<_> = members.chain(owners.map(String::as_str)).collect();
+        all.into_iter().collect()
+    }
+
     /// Serialises the report as JSON with an indent of four and without a final newline. `<`, `>`
     /// and `&` are escaped as in Weave Net.
     ///

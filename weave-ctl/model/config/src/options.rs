@@ -217,11 +217,11 @@ pub struct Config {
         hide_possible_values = true
     )]
     pub datapath: DatapathChoice,
-    /// XDP mode on the host's network cards: auto, native, generic or off
+    /// XDP mode on the host's network cards (experimental; attaching may reset the link): auto, native, generic or off
     #[arg(
         long,
         value_name = "MODE",
-        default_value = "auto",
+        default_value = "off",
         help_heading = "Data path",
         hide_possible_values = true
     )]
@@ -247,9 +247,9 @@ pub struct Config {
     /// Directory of network policies, which this host publishes to all others
     #[arg(long, value_name = "DIR", default_value = POLICY_DIR, help_heading = "Isolation")]
     pub policy_dir: PathBuf,
-    /// Allow multicast traffic even if no network policy rule allows it
-    #[arg(long, default_value = "true", help_heading = "Isolation")]
-    pub allow_mcast: bool,
+    /// Allow multicast traffic even if no network policy rule allows it [default: only without host keys]
+    #[arg(long, help_heading = "Isolation")]
+    pub allow_mcast: Option<bool>,
     /// Number of flows that network policy tracks for each container and direction
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(16..=4_000_000), default_value = "65536", help_heading = "Isolation")]
     pub max_flows: u32,
@@ -333,8 +333,7 @@ pub struct Config {
     #[arg(long, help_heading = "Docker API proxy")]
     pub proxy: Option<bool>,
     /// Address of the proxy: tcp://ADDRESS:PORT, unix:///PATH or fd://NAME; may be repeated [default:
-    /// unix:///var/run/weave/weave.sock, or tcp://0.0.0.0:12375 if Docker is reached over TCP (tcp://127.0.0.1:12375 if
-    /// that is on 127.0.0.1)]
+    /// unix:///var/run/weave/weave.sock]
     #[arg(
         short = 'H',
         long,

@@ -21,7 +21,9 @@ fn a_file_takes_the_types_of_toml() {
     let config = resolve(&[&parse(text).unwrap()]).unwrap().config;
 
     assert_eq!((config.port, config.mtu), (7000, Mtu::Bytes(1400)));
-    assert!(config.no_dns && config.allow_mcast && config.proxy_tls.tls == Some(true));
+    assert!(
+        config.no_dns && config.allow_mcast != Some(false) && config.proxy_tls.tls == Some(true)
+    );
     assert_eq!(config.rekey_after, Interval(Duration::from_hours(7 * 24)));
     assert_eq!(config.password_file.unwrap(), Path::new("/etc/w/secret"));
     assert_eq!(config.peers, ["a", "b:1"]);

@@ -74,6 +74,8 @@ pub enum ErrorKind {
     /// Only the peer has a password.
     PeerNeedsPassword,
     WrongPassword,
+    /// The dialled host has no password, and nobody has named the other one's public address to it.
+    Stranger,
     /// The peer speaks another version of weave's extensions.
     IncompatibleVersion,
     /// Any other reason, or a code of a later version.

@@ -129,6 +129,7 @@ pub enum FindingCode {
     SourceRefused,
     SpaceExhausted,
     SpaceNearlyExhausted,
+    StrangerRefused,
     StackSkipped,
     StaleAddress,
     StuckOnSleeve,
@@ -164,9 +165,11 @@ impl FindingCode {
             ],
             Self::SpaceExhausted => &[Self::AllOwnersUnreachable],
             Self::SpaceNearlyExhausted => &[Self::OwnerUnreachable],
-            Self::NoQuorum | Self::AllOwnersUnreachable => {
-                &[Self::PasswordDiffers, Self::IncompatibleVersion]
-            }
+            Self::NoQuorum | Self::AllOwnersUnreachable => &[
+                Self::PasswordDiffers,
+                Self::IncompatibleVersion,
+                Self::StrangerRefused,
+            ],
             // Every host notices that an owner of addresses is missing, but only some hosts dial
             // it. So treat the finding about the owner as the cause, which makes all hosts report
             // the same.

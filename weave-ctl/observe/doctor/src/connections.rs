@@ -346,6 +346,7 @@ fn refusal(
             "that peer was launched with a password, this host without one",
         ),
         ErrorKind::WrongPassword => password_differs(text, "the hosts have different passwords"),
+        ErrorKind::Stranger => stranger(connection, attempt),
         ErrorKind::Limit => Finding::warning(FindingCode::ConnectionLimit, text)
             .why("traffic to that peer is relayed by other hosts, if possible")
             .run("weave options set --conn-limit COUNT (0 for no limit), on the host at its limit"),
@@ -363,6 +364,33 @@ fn refusal(
     };
 
     Some(finding.about([address]))
+}
+
+/// Explains the refusal of a public address, to the host that has refused or to the refused one.
+fn stranger(connection: &Connection, attempt: &ConnectionAttempt) -> Finding {
+    let Connection { address, .. } = connection;
+    let why = "without a password or host keys, anyone on the internet could join";
+    let keys = "or give the cluster host keys: 'weave reset', then 'weave init' and 'weave invite'";
+
+    if connection.outbound {
+        let what = format!("{address} refuses this host: {}", attempt.error);
+        return Finding::problem(FindingCode::StrangerRefused, what)
+            .why(why)
+            .run(format!("weave connect ADDRESS_OF_THIS_HOST, on {address}"))
+            .run(keys);
+    }
+
+    let ip = address.parse().map_or_else(
+        |_| address.clone(),
+        |address: SocketAddr| address.ip().to_string(),
+    );
+    Finding::warning(
+        FindingCode::StrangerRefused,
+        format!("a host was refused: {}", attempt.error),
+    )
+    .why(why)
+    .run(format!("weave connect {ip}, if that host is yours"))
+    .run(keys)
 }
 
 fn password_differs(what: String, why: &'static str) -> Finding {

@@ -42,7 +42,14 @@ pub fn describe(report: &Report, facts: &HostFacts) -> JoinSummary {
     let is_alone = router.connections.is_empty() && router.targets.is_empty();
 
     let name = &router.nick_name;
+    let members = report
+        .cluster
+        .as_ref()
+        .map_or(0, |cluster| cluster.hosts.len());
     let mut lines = vec![match established.len() {
+        0 if is_alone && members > 1 => {
+            format!("weave runs on {name}, which is a member, but not connected yet.")
+        }
         0 if is_alone => format!("weave runs on {name}, the only host so far."),
         0 => format!("weave runs on {name}, but has not joined a cluster. It keeps trying."),
         _ => format!("Joined: {name} is one of {} hosts.", router.peers.len()),
@@ -103,13 +110,16 @@ pub fn describe(report: &Report, facts: &HostFacts) -> JoinSummary {
 fn next_step(report: &Report, has_problems: bool, established: usize, scope: &[String]) -> String {
     match established {
         _ if has_problems => "Next: 'weave doctor' checks again, and lists all problems.".to_owned(),
+        0 if report.cluster.as_ref().is_some_and(|cluster| cluster.hosts.len() > 1) => {
+            "Next: run 'weave connect ADDRESS' on this host or on another, with the address of the other one.".to_owned()
+        }
         0 if report.cluster.is_some() => {
             "Next: 'weave invite' prints the command that adds another host.".to_owned()
         }
         0 if report.router.encryption => {
             "Next: on another host, run 'weave launch --password-file FILE ADDRESS_OF_THIS_HOST'.".to_owned()
         }
-        0 => "Next: anyone can join this cluster. To restrict access, run 'weave stop' and 'weave init'."
+        0 => "Next: any host on a private network can join this cluster. To restrict access, run 'weave stop' and 'weave init'."
             .to_owned(),
         _ if !scope.is_empty() => {
             "Next: in a Compose project of the scope, run 'weave compose setup'.".to_owned()

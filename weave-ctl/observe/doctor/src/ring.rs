@@ -60,7 +60,7 @@ fn conflicts(view: &CheckInput<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
                 ))
                 .run(format!(
                     "or, on each host of this side, to adopt the other ring and keep the addresses in use: \
-                    curl -d '{{\"peer\":\"{}\"}}' 127.0.0.1:6784/v1/ipam/adopt",
+                    curl -d '{{\"peer\":\"{}\"}}' --unix-socket /run/weave/control.sock weave/v1/ipam/adopt",
                     conflict.peer
                 )),
             None => finding.run(format!("weave-ctl doctor --fix, on {nick}")),

@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 use weave_api_types::operation;
 use weave_api_types::v1::addresses::AddressUse;
 use weave_api_types::v1::{Access, Route, schema};
-use weave_firewall::expose::{self, Masquerade, OWNER};
+use weave_firewall::expose::{self, Forwarding, OWNER};
 use weave_firewall::gateway::Use;
 use weave_netlink::NetError;
 use weave_node_handle::{AllocateOptions, IfRemoved};
@@ -29,6 +29,9 @@ pub struct AddHostAddresses {
     pub purpose: AddressUse,
     /// Whether traffic between their subnets and other networks is masqueraded.
     pub masquerade: bool,
+    /// Whether other machines and networks may reach the default network through this host. Without host keys, they always may.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub route: bool,
     /// Name of the addresses in WeaveDNS.
     pub name: Option<String>,
     /// Whether systemd-resolved is to ask WeaveDNS for the names of containers, until the addresses are removed.
@@ -147,14 +150,13 @@ impl Endpoints {
             }
         }
 
-        let masquerade = if request.masquerade {
-            Masquerade::On
-        } else {
-            Masquerade::Off
+        let forwarding = Forwarding {
+            masquerade: request.masquerade,
+            is_routed: request.route,
         };
         Ok(control
             .host
-            .expose(taken, use_of(request.purpose), masquerade)
+            .expose(taken, use_of(request.purpose), forwarding)
             .await?)
     }
 

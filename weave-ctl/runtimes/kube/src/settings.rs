@@ -8,8 +8,8 @@ use weave_types::address::IpNetwork;
 
 /// Directory at which Weave Net's manifest mounts the data directory.
 const WEAVE_NET_DATA_DIR: &str = "/weavedb";
-/// Listen addresses for metrics: those of Weave Net's daemon and of its policy controller.
-const METRICS: &str = "0.0.0.0:6782,0.0.0.0:6781";
+/// Listen addresses for metrics, on the ports of Weave Net's daemon and of its policy controller.
+const METRICS: &str = "127.0.0.1:6782,127.0.0.1:6781";
 
 /// Settings of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -16,7 +16,7 @@ use anyhow::{Context, Result, bail, ensure};
 use serde::Serialize;
 use serde_json::json;
 use weave_tests::lab::{Host, Plan, netns};
-use weave_tests::load::{self, CONTROL, Request};
+use weave_tests::load::{self, Request};
 use weave_tests::process::{self, BackgroundProcess, wait_for};
 use weave_tests::soak::sample;
 
@@ -278,14 +278,12 @@ fn put(number: u32) -> Request {
 /// Registers the names over one connection and returns the rate in names per second.
 fn register(host: &Host, names: u32) -> Result<f64> {
     let script: Vec<Request> = (0..names).map(put).collect();
-    let done = netns::inside(host.netns(), || {
-        load::run(
-            CONTROL.parse()?,
-            &[script],
-            10 * GRACE_PERIOD,
-            &AtomicUsize::new(0),
-        )
-    })?;
+    let done = load::run(
+        host.control_socket()?,
+        &[script],
+        10 * GRACE_PERIOD,
+        &AtomicUsize::new(0),
+    )?;
 
     let answers = done.answers.into_iter().flatten();
     let good = answers
@@ -304,14 +302,12 @@ fn register(host: &Host, names: u32) -> Result<f64> {
 fn measure_propagation(host: &Host, other: &Host, number: u32) -> Result<f64> {
     let start = Instant::now();
     let request = put(number);
-    netns::inside(host.netns(), || {
-        load::request(
-            CONTROL.parse()?,
-            request.method,
-            &request.path,
-            GRACE_PERIOD,
-        )
-    })?;
+    load::request(
+        host.control_socket()?,
+        request.method,
+        &request.path,
+        GRACE_PERIOD,
+    )?;
 
     // DNS header with one question and the flag "recursion desired". The name, type A and class IN
     // follow.

@@ -7,8 +7,8 @@ use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use weave_tests::lab::{Host, Plan, netns};
-use weave_tests::load::{self, CONTROL, Request, TimedResponse};
+use weave_tests::lab::{Host, Plan};
+use weave_tests::load::{self, Request, TimedResponse};
 use weave_tests::process::wait_for;
 
 use crate::released::ensure_release_build_as_root;
@@ -113,14 +113,12 @@ fn register(host: &Host, names: u32) -> Result<()> {
 
 /// Sends the requests and returns the successful responses.
 fn send_requests(host: &Host, scripts: Vec<Vec<Request>>) -> Result<Vec<TimedResponse>> {
-    let done = netns::inside(host.netns(), || {
-        load::run(
-            CONTROL.parse()?,
-            &scripts,
-            STEP_TIMEOUT,
-            &AtomicUsize::new(0),
-        )
-    })?;
+    let done = load::run(
+        host.control_socket()?,
+        &scripts,
+        STEP_TIMEOUT,
+        &AtomicUsize::new(0),
+    )?;
 
     let answers = done.answers.into_iter().flatten();
     Ok(answers

@@ -1,6 +1,7 @@
 //! Installs the programs that only tests need.
 
 pub(super) mod bundle;
+pub(super) mod cargo_install;
 mod cnitool;
 pub(crate) mod docker;
 pub(super) mod previous;

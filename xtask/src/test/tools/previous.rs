@@ -12,6 +12,12 @@ use crate::vm::Arch;
 
 /// Link to the directory with the .deb, in the target directory.
 pub(crate) const PACKAGE: &str = "previous/package";
+/// Commits whose formats every later build must accept, oldest first. A new version of a format adds
+/// one.
+const FORMATS: [&str; 1] = [
+    // Protocol 2, data 4 and API 1.
+    "48edd22b",
+];
 /// Environment variable that names another commit to upgrade from.
 const VARIABLE: &str = "WEAVE_PREVIOUS";
 
@@ -19,7 +25,7 @@ const VARIABLE: &str = "WEAVE_PREVIOUS";
 /// release, and needs no link-time optimisation.
 pub(crate) fn build() -> Result<()> {
     let commit = commit().with_context(|| {
-        format!("cannot find the previous release: fetch the whole history and its tags, or set {VARIABLE} to a commit")
+        format!("cannot find the previous release: fetch the whole history, or set {VARIABLE} to a commit")
     })?;
     println!("  the previous release is {commit}");
 
@@ -36,6 +42,9 @@ pub(crate) fn build() -> Result<()> {
             .arg(&commit)
             .current_dir(&source))?;
 
+        // Share the tools, such as bpf-linker, which take minutes to build.
+        fs::create_dir_all(source.join("target"))?;
+        setup::link(&target().join("tools"), &source.join("target/tools"))?;
         run(xtask_in(&source).arg("build-ebpf"))?;
 
         let _missing = fs::remove_dir_all(&package);
@@ -65,40 +74,11 @@ fn xtask_in(source: &Path) -> Command {
     command
 }
 
-/// Returns the commit of the last release with another version, or else the first one with the
-/// current layout of the BPF maps.
+/// Returns the commit that the variable names, or else the newest in [`FORMATS`].
 fn commit() -> Option<String> {
-    let own_tag = concat!("--exclude=v", env!("CARGO_PKG_VERSION"));
-    let name = env::var(VARIABLE)
-        .ok()
-        .or_else(|| {
-            git(&[
-                "describe",
-                "--tags",
-                "--abbrev=0",
-                "--match=v[0-9]*",
-                own_tag,
-            ])
-        })
-        .or_else(first_with_current_maps)?;
+    let name = env::var(VARIABLE).ok();
+    let name = name.as_deref().or(FORMATS.last().copied())?;
     git(&["rev-parse", "--verify", &format!("{name}^{{commit}}")])
-}
-
-/// Before the first release, this commit stands in for the previous one. Earlier commits were never
-/// published, and their maps cannot be adopted.
-fn first_with_current_maps() -> Option<String> {
-    let commit = git(&[
-        "log",
-        "--max-count=1",
-        "--format=%H",
-        "-Gconst MAP_VERSION",
-        "--",
-        "weave-common",
-    ])?;
-
-    // The oldest commit of a shallow clone seems to add every line, and has no parent.
-    git(&["rev-parse", "--verify", &format!("{commit}^")])?;
-    Some(commit)
 }
 
 fn git(args: &[&str]) -> Option<String> {

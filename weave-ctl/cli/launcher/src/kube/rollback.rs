@@ -218,6 +218,8 @@ impl NodeRollback<'_> {
     /// Removes everything that [`Self::remove_forwarding`] has left. The BPF pins are removed last,
     /// because their presence is what shows that this step is unfinished.
     async fn remove_policy(&self) -> Result<()> {
+        // Weave Net's own controller enforces the policies from here on.
+        weave_container_net::container_guard::remove_all(&self.nl).await?;
         reset::remove_filters_and_rules(&self.nl, &self.env.bridge).await?;
 
         for port in self.nl.links_where(|link| is_port(&link.name)).await? {

@@ -356,7 +356,7 @@ impl ClusterEntryMode {
                 if own.is_member() && roster.root().fingerprint() == token.cluster =>
             {
                 note("NOTE: this host is a member already, so the token is not used.");
-                return Ok(vec![token.addresses.join(",")]);
+                return Ok(issuer_as_peer(token.addresses.clone()));
             }
             (Self::Rejoin, _) => return Ok(Vec::new()),
             (Self::Create, Some((own, _))) if own.role == HostRole::Admin => {
@@ -414,8 +414,16 @@ impl ClusterEntryMode {
         // that this host can still find the issuer from another network.
         let mut addresses = token.addresses.clone();
         addresses.sort_by_key(|other| *other != address);
-        Ok(vec![addresses.join(",")])
+        Ok(issuer_as_peer(addresses))
     }
+}
+
+/// Returns the peer that has these addresses of a token. A loopback address is the end of a tunnel,
+/// which lasts only for the join.
+fn issuer_as_peer(mut addresses: Vec<String>) -> Vec<String> {
+    addresses.retain(|address| !crate::own_address::is_loopback(address));
+    let peer = (!addresses.is_empty()).then(|| addresses.join(","));
+    peer.into_iter().collect()
 }
 
 fn error_with_causes(error: anyhow::Error) -> Failure {

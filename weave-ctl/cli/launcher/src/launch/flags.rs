@@ -47,6 +47,9 @@ pub struct LaunchArgs {
     /// Run the daemon in the foreground
     #[arg(long)]
     pub(super) foreground: Option<bool>,
+    /// Read --password-file byte for byte; set by 'weave launch' for its daemon
+    #[arg(long, hide = true)]
+    pub(super) exact_password: bool,
     #[command(flatten)]
     pub(crate) flags: Flags,
 }
@@ -55,8 +58,8 @@ pub struct LaunchArgs {
 #[derive(Debug, Clone, Default, clap::Args, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Mode {
-    /// Run without a password although this host has had one; everyone who reaches its port can
-    /// then join
+    /// Let everyone who reaches this host's port join, and drop its password. Otherwise a host without
+    /// a password or key accepts only private addresses, its PEERS, and the hosts that those report
     #[arg(long)]
     pub(super) no_password: bool,
     /// Use the peers and the options of the last launch; options given here replace those
@@ -113,6 +116,7 @@ impl LaunchArgs {
             is_quiet: false,
             service: false,
             plan: None,
+            exact_password: false,
             foreground,
             flags,
         }

@@ -33,6 +33,9 @@ pub struct ConfigLayers {
     /// Whether the host has a key. This is saved with the options so that, if the key is lost, they
     /// cannot start a cluster without authentication.
     pub(crate) has_key: bool,
+    /// Whether `--no-password` has opened the cluster to hosts at any address.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) admits_strangers: bool,
     /// Content of the configuration file with which a restart or an unattended start has failed.
     /// Unattended starts skip this content, and only an explicit command retries it.
     pub(crate) failed_file: Option<Layer>,

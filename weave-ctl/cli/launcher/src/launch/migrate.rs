@@ -351,7 +351,7 @@ fn drop_defaults(flags: &mut Layer, env: &Env) -> Outcome {
         let given = entry.text();
         let is_implied = match key.as_str() {
             "plugin" | "proxy" => entry.value == true,
-            "proxy-listen" => given == PROXY_SOCKET && env.docker.client_is_local(),
+            "proxy-listen" => given == PROXY_SOCKET,
             "dns-listen-address" => {
                 docker_address.is_some_and(|address| given == format!("{address}:53"))
             }

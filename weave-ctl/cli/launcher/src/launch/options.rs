@@ -125,7 +125,8 @@ impl InvalidLaunchConfig {
 /// causes it.
 pub(crate) fn checked(layers: &ConfigLayers, env: &Env) -> Result<LaunchOptions, Failure> {
     let ResolvedConfig { config, effective } = layers.resolve()?;
-    let options = derive(config, &effective, env).map_err(|invalid| invalid.explain(&effective))?;
+    let options =
+        derive(config, &effective, layers, env).map_err(|invalid| invalid.explain(&effective))?;
     conflicts::check(&options, &effective).map_err(|invalid| invalid.explain(&effective))?;
     Ok(options)
 }
@@ -164,6 +165,7 @@ fn check_advertised(options: &LaunchOptions) -> Result<(), InvalidLaunchConfig> 
 fn derive(
     config: Config,
     effective: &Layer,
+    layers: &ConfigLayers,
     env: &Env,
 ) -> Result<LaunchOptions, InvalidLaunchConfig> {
     let name = config
@@ -209,10 +211,11 @@ fn derive(
         follows_secret: false,
         policy: PolicyOptions {
             dir: config.policy_dir.clone(),
-            allow_multicast: config.allow_mcast,
+            allow_multicast: config.allow_mcast.unwrap_or(!layers.has_key),
             kubernetes: false,
         },
         password: None,
+        admits_strangers: layers.admits_strangers,
         host_key: config.host_key,
         saved_password: SavedPassword {
             directories: saved::directories(&env.paths, config.data_dir.as_deref()),

@@ -52,7 +52,10 @@ pub(super) fn choose(
             ));
         }
         (Some(password), None) => password.clone(),
-        (None, Some(file)) => read(file, "password")?,
+        (None, Some(file)) if args.exact_password || args.plan.is_some() => {
+            read_exact(file, "password")?
+        }
+        (None, Some(file)) => read_for_launch(file, options)?,
         (None, None) if args.decides_on_password(env) => env.password.clone(),
         (None, None) => return configured(options),
     };
@@ -95,9 +98,24 @@ fn configured(options: &LaunchOptions) -> Result<Option<Password>, Failure> {
         return Ok(None);
     }
 
-    let password = read(file, "password")?;
+    let password = read_for_launch(file, options)?;
     check(&password)?;
     Ok(Some(password))
+}
+
+/// Reads the user's password file. If `weave password change` has replaced its exact content by
+/// another password, that content is returned, so that [`keep`] recognises it.
+fn read_for_launch(file: &Path, options: &LaunchOptions) -> Result<Password, Failure> {
+    let exact = read_exact(file, "password")?;
+    let trimmed = trim(&exact, file, "password")?;
+
+    let saved = &options.saved_password;
+    let is_current = saved.load().is_some_and(|saved| saved.current == trimmed);
+    Ok(if saved.was_replaced(&exact) && !is_current {
+        exact
+    } else {
+        trimmed
+    })
 }
 
 /// Checks that later launches can safely read their password from this file. It must be a regular
@@ -194,8 +212,28 @@ pub(crate) fn check(password: &Password) -> Result<Option<&'static str>, Failure
     Ok(weakness(password))
 }
 
-/// Reads a password or another secret from a file, without its final newline.
+/// Reads a password or another secret from a file that a person may have saved with any editor.
 pub(crate) fn read(path: &Path, what: &str) -> Result<Password, Failure> {
+    trim(&read_exact(path, what)?, path, what)
+}
+
+fn trim(exact: &Password, path: &Path, what: &str) -> Result<Password, Failure> {
+    let bytes = exact.as_bytes();
+    let has_utf16_mark = bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff");
+    if has_utf16_mark && bytes.contains(&0) {
+        return Err(fatal(format!(
+            "the {what} in {} is UTF-16 text: save it as UTF-8.",
+            path.display()
+        )));
+    }
+
+    Some(exact.trimmed())
+        .filter(|secret| !secret.is_empty())
+        .ok_or_else(|| empty(path, what))
+}
+
+/// Reads a secret from a file, without its final newline.
+fn read_exact(path: &Path, what: &str) -> Result<Password, Failure> {
     let shown = path.display();
 
     let file = File::open(path).map_err(|error| unreadable(path, what, &error))?;
@@ -222,14 +260,20 @@ pub(crate) fn read(path: &Path, what: &str) -> Result<Password, Failure> {
     }
 
     if bytes.is_empty() {
-        return Err(fatal(if is_input {
-            format!("no {what} was given: standard input is empty.")
-        } else {
-            format!("the {what} file {shown} is empty: write the {what} into it.")
-        }));
+        return Err(empty(path, what));
     }
 
     Ok(Password::new(std::mem::take(&mut bytes)))
+}
+
+fn empty(path: &Path, what: &str) -> Failure {
+    if path == Path::new(STDIN) {
+        return fatal(format!("no {what} was given: standard input is empty."));
+    }
+    fatal(format!(
+        "the {what} file {} is empty: write the {what} into it.",
+        path.display()
+    ))
 }
 
 fn unreadable(path: &Path, what: &str, error: &io::Error) -> Failure {
@@ -337,6 +381,33 @@ mod tests {
         let error = check_lasting(&file).unwrap_err();
 
         assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
+    }
+
+    #[test]
+    fn a_secret_means_the_same_however_its_file_was_saved() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("password");
+        let saved_as = |content: &[u8]| {
+            weave_os::file::replace_private(&file, content).unwrap();
+            read(&file, "password")
+        };
+
+        for content in [
+            "a b\nc",
+            "a b\r\nc\r\n",
+            "\u{feff}a b\nc\n",
+            "\na b \nc \t\n\n",
+        ] {
+            let password = saved_as(content.as_bytes()).unwrap();
+            assert_eq!(password.as_bytes(), b"a b\nc", "{content:?}");
+        }
+        for (content, cause) in [
+            (&b"\xff\xfea\0"[..], "UTF-16"),
+            (b"\xef\xbb\xbf \r\n", "is empty"),
+        ] {
+            let error = saved_as(content).unwrap_err().text;
+            assert!(error.contains(cause), "{error}");
+        }
     }
 
     #[test]

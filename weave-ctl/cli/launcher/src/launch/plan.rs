@@ -109,6 +109,8 @@ pub(super) fn configure(
         this.keep_only_sticky(&given);
     }
     this.add(given, manager);
+    this.layers.admits_strangers =
+        args.mode.no_password || (keeps_all && this.layers.admits_strangers);
     // A host that is already a member never presents the token to its issuer, so the token's
     // settings are unverified and are ignored.
     if !is_member && let Some(entry) = entry {

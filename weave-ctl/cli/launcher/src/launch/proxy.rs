@@ -1,7 +1,7 @@
 //! Options of the Docker API proxy, and how it attaches containers (cli.md 4.3, step 9; cli.md 5).
 //!
-//! `checked` turns the configuration into `ProxyOptions`. Most of this module chooses safe defaults
-//! for the listen address and for TLS, by copying how clients reach the local Docker daemon.
+//! `checked` turns the configuration into `ProxyOptions`. The proxy listens on TCP only where an
+//! option says so, and then copies the TLS settings of the local Docker daemon.
 
 use std::path::{Path, PathBuf};
 
@@ -19,7 +19,6 @@ use crate::{Env, Failure};
 
 /// Name of the proxy's socket in the run directory.
 const SOCKET: &str = "weave.sock";
-const DEFAULT_TCP_ADDRESS: &str = "tcp://0.0.0.0:12375";
 /// Default configuration file of a Docker daemon.
 const CONFIGURATION: &str = "/etc/docker/daemon.json";
 
@@ -47,15 +46,7 @@ pub(super) fn checked(
 
     let mut texts = args.proxy_listen.clone();
     if texts.is_empty() {
-        texts.push(match &*env.proxy_host() {
-            _ if env.client_is_local() => format!("unix://{}", run_dir.join(SOCKET).display()),
-            // If Docker is reachable only from this host, the proxy must not open it to the
-            // network.
-            "127.0.0.1" | "localhost" | "[::1]" => {
-                DEFAULT_TCP_ADDRESS.replace("0.0.0.0", "127.0.0.1")
-            }
-            _ => DEFAULT_TCP_ADDRESS.to_owned(),
-        });
+        texts.push(format!("unix://{}", run_dir.join(SOCKET).display()));
     }
     let places: Vec<(String, ListenAddress)> = texts
         .into_iter()
@@ -167,9 +158,6 @@ fn is_proxy_address(args: &Config, host: &str, run_dir: &Path) -> bool {
                 .parent()
                 .is_some_and(|directory| real_path(directory) == real_path(run_dir));
             (has_socket_name && in_run_dir) || given.contains(&ListenAddress::Unix(path))
-        }
-        Ok(ListenAddress::Tcp(address)) if given.is_empty() => {
-            port_of(&address) == port_of(DEFAULT_TCP_ADDRESS)
         }
         Ok(ListenAddress::Tcp(address)) => given.iter().any(
             |place| matches!(place, ListenAddress::Tcp(ours) if port_of(ours) == port_of(&address)),
@@ -414,12 +402,6 @@ mod tests {
                 Some("x"),
                 Some("unix:///none/docker.sock"),
             ),
-            (
-                "",
-                "tcp://a:12375",
-                Some("tcp://a:2375"),
-                Some("tcp://a:2375"),
-            ),
             ("", "tcp://a:2375", Some("x"), Some("tcp://a:2375")),
             ("-H :99", "tcp://a:99", Some("unix:///d"), Some("unix:///d")),
             ("-H :99", "tcp://a:12375", None, Some("tcp://a:12375")),
@@ -440,14 +422,14 @@ mod tests {
 
     #[test]
     fn default_addresses_of_the_proxy() {
-        assert_eq!(texts("", None), ["unix:///run/weave/weave.sock"]);
-        assert_eq!(
-            texts("", Some("unix:///y")),
-            ["unix:///run/weave/weave.sock"]
-        );
-        assert_eq!(texts("", Some("tcp://1.2.3.4:2375")), [DEFAULT_TCP_ADDRESS]);
-        for local in ["tcp://127.0.0.1:2375", "localhost:2375", "tcp://[::1]:2375"] {
-            assert_eq!(texts("", Some(local)), ["tcp://127.0.0.1:12375"]);
+        for docker in [
+            None,
+            Some("unix:///y"),
+            Some("tcp://1.2.3.4:2375"),
+            Some("tcp://0.0.0.0:2375"),
+            Some("localhost:2375"),
+        ] {
+            assert_eq!(texts("", docker), ["unix:///run/weave/weave.sock"]);
         }
 
         assert_eq!(

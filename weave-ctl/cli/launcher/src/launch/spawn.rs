@@ -215,8 +215,7 @@ pub(super) fn daemon_command(options: &LaunchOptions) -> Result<Command, Failure
     if let Some(password) = &options.password {
         let pipe = password::pipe(password).map_err(|e| failed("hand over the password", &e))?;
         command
-            .arg("--password-file")
-            .arg(password::STDIN)
+            .args(["--exact-password", "--password-file", password::STDIN])
             .stdin(pipe);
     }
 

@@ -215,6 +215,7 @@ fn decide_on_host_key(
     let has_key = is_keyed || options.host_key == Some(true);
     if has_key {
         options.host_key.get_or_insert(true);
+        options.policy.allow_multicast = options.config.allow_mcast == Some(true);
     }
     configured.layers.has_key = options.host_key == Some(true);
 
@@ -447,10 +448,11 @@ async fn print_result(
 ) -> Outcome {
     if !options.config.http_addr.is_empty() {
         if io::stdout().is_terminal() || entry.is_some() {
-            let must_join = matches!(
-                entry,
-                Some(ClusterEntryMode::Join(_) | ClusterEntryMode::Rejoin)
-            );
+            let must_join = match entry {
+                Some(ClusterEntryMode::Join(_)) => !options.peers.is_empty(),
+                Some(ClusterEntryMode::Rejoin) => true,
+                Some(ClusterEntryMode::Create) | None => false,
+            };
             return summary::print(client, options, must_join).await;
         }
         warn_unresolved(client, &options.peers).await;
@@ -518,6 +520,10 @@ fn run_in_foreground(
         // Validate before saving, because the next launch would otherwise inherit a rejected range.
         weave_daemon::check_options(&options).map_err(fatal)?;
         configured.save(env);
+    }
+    // A full disk must not prevent the start.
+    if let Err(failure) = crate::options::record_running(&configured.layers, &options) {
+        note(&format!("WARNING: {}", failure.text));
     }
     drop(command_lock);
 

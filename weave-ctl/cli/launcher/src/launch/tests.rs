@@ -74,7 +74,7 @@ fn defaults() {
             o.config.mtu,
             o.config.xdp
         ),
-        (true, false, None, Mtu::Auto, XdpPolicy::Auto)
+        (true, false, None, Mtu::Auto, XdpPolicy::Off)
     );
     assert_eq!(
         (o.config.weave_bridge.as_str(), o.docker_api.clone()),
@@ -418,8 +418,8 @@ fn password_files() {
     for (content, expected) in [
         (b"geheim".as_slice(), b"geheim".as_slice()),
         (b"geheim\n", b"geheim"),
-        (b"geheim\n\n", b"geheim\n"),
-        (b" ge\xff\0heim\r\n", b" ge\xff\0heim\r"),
+        (b"geheim\n\n", b"geheim"),
+        (b" ge\xff\0heim\r\n", b"ge\xff\0heim"),
         (&[b'x'; 4095], &[b'x'; 4095]),
     ] {
         write(content);

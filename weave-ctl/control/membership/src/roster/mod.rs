@@ -655,6 +655,46 @@ impl Roster {
         members.map(|host| host.name).collect()
     }
 
+    /// Returns whether the record with this digest is in force.
+    #[must_use]
+    pub fn is_in_force(&self, digest: Digest) -> bool {
+        self.enforces(digest) || self.valid.iter().any(|record| record.digest == digest)
+    }
+
+    /// Returns the digest of the record that has last set the scope and the grants of a host.
+    #[must_use]
+    pub fn latest_grant(&self, host: PublicKey) -> Option<Digest> {
+        let records = self
+            .valid
+            .iter()
+            .filter_map(|record| match record.statement {
+                RosterStatement::Admit { key, .. } if key == host => Some((0, record.digest)),
+                RosterStatement::Grant { key, serial, .. } if key == host => {
+                    Some((serial, record.digest))
+                }
+                _ => None,
+            });
+        records.max().map(|(_, digest)| digest)
+    }
+
+    /// Returns the digest of a record that disables the password.
+    #[must_use]
+    pub fn lock_record(&self) -> Option<Digest> {
+        let mut records = self.records.values();
+        let lock = records.find(|record| {
+            matches!(record.statement, RosterStatement::Lock { .. })
+                && self.is_in_force(record.digest)
+        });
+        lock.map(|record| record.digest)
+    }
+
+    /// Returns whether a member has this nickname. As in DNS, case doesn't matter.
+    #[must_use]
+    pub fn has_nickname(&self, nickname: &str) -> bool {
+        let mut members = self.hosts.values().filter(|host| host.is_member());
+        members.any(|host| host.nickname.to_lowercase() == nickname.to_lowercase())
+    }
+
     /// Returns the peer names of former members, except for names that a current member uses.
     #[must_use]
     pub fn evicted(&self) -> BTreeSet<PeerName> {

@@ -46,6 +46,10 @@ pub enum AdmissionRefusal {
         "this host's name has characters other than letters, digits, '-', '_' and '.': choose another with --nickname"
     )]
     Nickname,
+    #[error(
+        "the cluster already has a host with this name: choose another with --nickname, or first run 'weave revoke' for the other host on an admin"
+    )]
+    NicknameTaken,
     #[error("it cannot save the admission: see 'weave doctor' there, and get a new token")]
     NotSaved,
     #[error("it cannot sign this admission: the nickname is not valid, or the roster is full")]

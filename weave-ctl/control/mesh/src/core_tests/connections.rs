@@ -314,3 +314,46 @@ fn shutdown_closes_all_connections() {
             .is_empty()
     );
 }
+
+#[test]
+fn a_public_address_is_refused_until_the_user_or_a_peer_names_it() {
+    let mut fixture = MeshFixture::with_neighbours(1);
+    fixture.mesh.refuse_strangers();
+    let mut conn = 10;
+    let mut is_admitted = |fixture: &mut MeshFixture, n, ip: &str| {
+        conn += 1;
+        let handshake = CompletedHandshake {
+            remote: SocketAddr::new(ip.parse().unwrap(), 40_000),
+            ..MeshFixture::handshake(conn, n, n, conn)
+        };
+        fixture.input(MeshInput::HandshakeDone(Box::new(handshake)));
+        fixture.mesh.connection_to(name(n)).is_some()
+    };
+
+    for (n, ip) in (20..).zip([
+        "192.168.1.2",
+        "100.64.0.1",
+        "fd00::1",
+        "::ffff:10.1.1.1",
+        "fe80::1",
+    ]) {
+        assert!(is_admitted(&mut fixture, n, ip), "{ip}");
+    }
+    for ip in ["198.51.100.2", "::ffff:198.51.100.2", "2001:db8::2"] {
+        assert!(!is_admitted(&mut fixture, 2, ip), "{ip}");
+    }
+
+    let mut neighbour = summary(1, 1, 9, &[OWN, 2]);
+    let link = neighbour
+        .connections
+        .iter_mut()
+        .find(|link| link.name == name(2));
+    link.unwrap().remote_addr = "198.51.100.2:50000".to_owned();
+    fixture.receive(1, topology(&[neighbour, summary(2, 2, 1, &[1])]));
+
+    assert!(
+        !is_admitted(&mut fixture, 2, "198.51.100.3"),
+        "a known name is not enough"
+    );
+    assert!(is_admitted(&mut fixture, 2, "198.51.100.2"));
+}

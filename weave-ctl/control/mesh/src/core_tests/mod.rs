@@ -347,6 +347,7 @@ fn show(message: &MeshMessage) -> String {
         MeshMessage::Reconcile(payload) => format!("reconcile {payload:?}"),
         MeshMessage::NameTaken(holder) => format!("name taken by {}", holder.nickname),
         MeshMessage::Release => "release".to_owned(),
+        MeshMessage::Stranger(ip) => format!("stranger {ip}"),
         MeshMessage::Key(proof) => proof.clone(),
         MeshMessage::Password(proof) => format!("{proof:?}"),
     }

@@ -178,10 +178,10 @@ impl Node {
                 Ok(ReplyTiming::Now(own.into()))
             }
             NodeRequest::Trust(request) => self.execute_trust_request(time, id, request),
-            NodeRequest::Confirmations(key) => {
+            NodeRequest::Confirmations(change) => {
                 let unconfirmed = self
                     .gossip
-                    .trust(time, |trust, out| trust.ask_for_confirmations(out, key));
+                    .trust(time, |trust, out| trust.ask_for_confirmations(out, change));
                 Ok(ReplyTiming::Now(unconfirmed.into()))
             }
             NodeRequest::ChangePassword(_) | NodeRequest::FinishPassword { .. }

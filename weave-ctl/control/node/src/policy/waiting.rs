@@ -31,6 +31,8 @@ const KUBERNETES_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) enum WaitSubject {
     /// All changes so far.
     Changes,
+    /// All changes so far, of which the last is a user's. Absent hosts cause warnings too.
+    Documents,
     /// Port that is being attached, by its interface index.
     Port(u32),
     /// Secondary ports of the container behind this port. Only the local rules are awaited, because
@@ -55,7 +57,7 @@ impl EnforcementWaiter {
     fn port(&self) -> Option<u32> {
         match self.subject {
             WaitSubject::Port(ifindex) | WaitSubject::SecondaryPorts(ifindex) => Some(ifindex),
-            WaitSubject::Changes | WaitSubject::HostAddresses(_) => None,
+            WaitSubject::Changes | WaitSubject::Documents | WaitSubject::HostAddresses(_) => None,
         }
     }
 }
@@ -70,10 +72,14 @@ impl Policy {
     ) {
         self.collect_changes(context.time);
         let delivery = match subject {
-            WaitSubject::Changes => {
-                let hosts = self.channel.records.hosts().into_keys();
-                let hosts = hosts.filter(|host| context.can_confirm(*host));
-                Some(self.channel.deliver_unsent(hosts.collect()))
+            WaitSubject::Changes | WaitSubject::Documents => {
+                let mut hosts: BTreeSet<_> = self.channel.records.hosts().into_keys().collect();
+                hosts.retain(|host| context.can_confirm(*host));
+                let mut delivery = self.channel.deliver_unsent(hosts);
+                if matches!(subject, WaitSubject::Documents) {
+                    delivery.missing.extend(context.silent_hosts());
+                }
+                Some(delivery)
             }
             WaitSubject::Port(_) if self.has_policies() && self.channel.has_unsent_containers() => {
                 None
@@ -205,13 +211,15 @@ impl Policy {
             waiter.since = now;
             self.channel.deliver_containers(hosts.unwrap_or_default())
         });
-        delivery.missing.retain(|host| context.can_confirm(*host));
+        if !matches!(waiter.subject, WaitSubject::Documents) {
+            delivery.missing.retain(|host| context.can_confirm(*host));
+        }
 
         let quarantine = port.and_then(|port| self.last.quarantined.get(&port));
         let unconfirmed = quarantine.cloned().unwrap_or_default();
-        let may_end = unconfirmed.iter().any(|host| context.can_confirm(*host));
+        let mut awaited = unconfirmed.iter().chain(&delivery.missing);
         let timeout = port.map_or(DOCUMENT_TIMEOUT, |_| CONTAINER_TIMEOUT);
-        if (may_end || !delivery.missing.is_empty()) && now < waiter.since + timeout {
+        if awaited.any(|host| context.can_confirm(*host)) && now < waiter.since + timeout {
             return Ok(None);
         }
 
@@ -231,16 +239,17 @@ impl Policy {
         }
 
         delivery.missing.retain(|host| !unconfirmed.contains(host));
-        for (hosts, what) in [
-            (&delivery.missing, "has not confirmed the change"),
-            (&delivery.failed, "cannot enforce network policy"),
-        ] {
-            for peer in hosts.iter().filter_map(|host| context.mesh.peer(*host)) {
-                warnings.push(format!(
-                    "host {} {what}: run 'weave doctor' there",
-                    peer.nickname
-                ));
-            }
+        warnings.extend(
+            delivery
+                .missing
+                .iter()
+                .map(|host| context.unconfirmed(*host)),
+        );
+        for host in &delivery.failed {
+            let host = context.nickname(*host);
+            warnings.push(format!(
+                "host {host} cannot enforce network policy: run 'weave doctor' there"
+            ));
         }
 
         Ok(Some(warnings))

@@ -501,6 +501,7 @@ impl HostTrust {
                 .filter(|network| !changed.may_use_network(network))
                 .collect(),
             nickname: host.nickname.clone(),
+            key: key.to_string(),
             projects: if host.role == HostRole::Admin {
                 Vec::new()
             } else {
@@ -543,7 +544,12 @@ impl HostTrust {
         force: bool,
     ) -> Result<Reply, String> {
         if ours.is_locked() {
-            return Ok(Locked::default().into());
+            let unreachable = unreachable(around, &ours.roster);
+            return Ok(Locked {
+                changed: false,
+                unreachable,
+            }
+            .into());
         }
         check_admin(ours)?;
 

@@ -1,7 +1,7 @@
-//! Signed confirmations that other hosts enforce a revocation (wire.md 13.8).
+//! Signed confirmations that other hosts enforce a change of the roster (wire.md 13.8).
 //!
 //! # Invariants
-//! - A host confirms only a revocation that is in force on that host and saved to its disk.
+//! - A host confirms only a record that is in force on that host and saved to its disk.
 //! - A confirmation is attributed to the key that signed it, not to the host that delivered it.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -12,10 +12,10 @@ use weave_mesh::channel::ChannelContext;
 
 use super::HostTrust;
 
-/// Number of revocations whose confirmations are kept.
-const MAX_REVOCATIONS: usize = 16;
+/// Number of records whose confirmations are kept.
+const MAX_RECORDS: usize = 16;
 
-/// Message about the revocation with this digest. The sender signs it.
+/// Message about the record with this digest, which need not be a revocation. The sender signs it.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "kind")]
 pub(super) enum ConfirmationMessage {
@@ -23,42 +23,55 @@ pub(super) enum ConfirmationMessage {
     Confirm { revocation: Digest },
 }
 
-/// The revocations that this host has most recently asked about, oldest first, each with the keys
+/// The records that this host has most recently asked about, oldest first, each with the keys
 /// that have confirmed it.
 #[derive(Default)]
-pub(super) struct RevocationConfirmations(VecDeque<(Digest, BTreeSet<PublicKey>)>);
+pub(super) struct RecordConfirmations(VecDeque<(Digest, BTreeSet<PublicKey>)>);
 
-impl RevocationConfirmations {
-    fn of(&mut self, revocation: Digest) -> Option<&mut BTreeSet<PublicKey>> {
-        let found = self.0.iter_mut().find(|(digest, _)| *digest == revocation);
+impl RecordConfirmations {
+    fn of(&mut self, record: Digest) -> Option<&mut BTreeSet<PublicKey>> {
+        let found = self.0.iter_mut().find(|(digest, _)| *digest == record);
         found.map(|(_, keys)| keys)
     }
 
-    /// Returns the keys that have confirmed a revocation, and accepts further confirmations of it
-    /// from now on.
-    fn collect(&mut self, revocation: Digest) -> BTreeSet<PublicKey> {
-        if let Some(keys) = self.of(revocation) {
+    /// Returns the keys that have confirmed a record, and accepts further confirmations of it from
+    /// now on.
+    fn collect(&mut self, record: Digest) -> BTreeSet<PublicKey> {
+        if let Some(keys) = self.of(record) {
             return keys.clone();
         }
 
-        if self.0.len() == MAX_REVOCATIONS {
+        if self.0.len() == MAX_RECORDS {
             self.0.pop_front();
         }
-        self.0.push_back((revocation, BTreeSet::new()));
+        self.0.push_back((record, BTreeSet::new()));
         BTreeSet::new()
     }
 }
 
+/// Change of the roster that a command has made.
+#[derive(Debug, Clone, Copy)]
+pub enum RosterChange {
+    Revocation(PublicKey),
+    /// The latest change of the scope or grants of a host.
+    Grant(PublicKey),
+    Lock,
+}
+
 impl HostTrust {
-    /// Sends a confirmation request to each member that has not yet confirmed the revocation of
-    /// `key`. Returns their nicknames, or `None` if the key is not revoked.
+    /// Sends a confirmation request to each member that has not yet confirmed a change. Returns
+    /// their nicknames, or `None` if the change is not in force.
     pub(crate) fn ask_for_confirmations(
         &mut self,
         out: &mut dyn ChannelContext,
-        key: PublicKey,
+        change: RosterChange,
     ) -> Option<Vec<String>> {
         let ours = self.credentials()?.clone();
-        let revocation = ours.roster.proof_of_revocation(key)?.digest;
+        let revocation = match change {
+            RosterChange::Revocation(key) => ours.roster.proof_of_revocation(key)?.digest,
+            RosterChange::Grant(key) => ours.roster.latest_grant(key)?,
+            RosterChange::Lock => ours.roster.lock_record()?,
+        };
         let confirmed = self.confirmations.collect(revocation);
         let question = ours.key.sign(
             SignaturePurpose::Confirmation,
@@ -93,7 +106,7 @@ impl HostTrust {
 
         match message {
             ConfirmationMessage::Ask { revocation } => {
-                if self.is_on_disk && ours.roster.enforces(revocation) {
+                if self.is_on_disk && ours.roster.is_in_force(revocation) {
                     let answer = ours.key.sign(
                         SignaturePurpose::Confirmation,
                         &ConfirmationMessage::Confirm { revocation },

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -26,19 +26,29 @@ use crate::for_tests::{self, ENDED, bare_config, config, router, router_with, st
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 struct TestHttpServer {
-    addr: SocketAddr,
+    socket: PathBuf,
+    _directory: tempfile::TempDir,
     stop: oneshot::Sender<()>,
     task: tokio::task::JoinHandle<()>,
 }
 
 async fn server(router: Router) -> TestHttpServer {
-    let listener = Listener::bind("127.0.0.1:0").await.unwrap().unwrap();
-    let addr = listener.local_addr().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let socket = directory.path().join("control.sock");
+    let listener = Listener::bind(socket.to_str().unwrap())
+        .await
+        .unwrap()
+        .unwrap();
     let (stop, stopped) = oneshot::channel();
     let task = tokio::spawn(serve(listener, router, async {
         let _ = stopped.await;
     }));
-    TestHttpServer { addr, stop, task }
+    TestHttpServer {
+        socket,
+        _directory: directory,
+        stop,
+        task,
+    }
 }
 
 #[derive(Debug, PartialEq)]
@@ -105,7 +115,7 @@ async fn ask(
     headers: &str,
     body: &str,
 ) -> ParsedHttpResponse {
-    let stream = TcpStream::connect(server.addr).await.unwrap();
+    let stream = UnixStream::connect(&server.socket).await.unwrap();
     let length = body.len();
     let request = format!(
         "{method} {path} HTTP/1.1\r\nHost: weave\r\nConnection: close\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
@@ -514,7 +524,7 @@ async fn a_disconnect_cancels_the_request() {
     let control = without_ring();
     let server = server(router(&control)).await;
 
-    let mut stream = TcpStream::connect(server.addr).await.unwrap();
+    let mut stream = UnixStream::connect(&server.socket).await.unwrap();
     stream
         .write_all(b"POST /ip/forever HTTP/1.1\r\nHost: weave\r\n\r\n")
         .await
@@ -530,7 +540,7 @@ async fn a_pending_request_may_end_after_the_stop_signal() {
     let control = without_ring();
     let server = server(router(&control)).await;
 
-    let stream = TcpStream::connect(server.addr).await.unwrap();
+    let stream = UnixStream::connect(&server.socket).await.unwrap();
     let asked = tokio::spawn(ask_on(
         stream,
         "POST /ip/forever HTTP/1.1\r\nHost: weave\r\n\r\n",
@@ -550,7 +560,7 @@ async fn a_pending_request_may_end_after_the_stop_signal() {
         .await
         .unwrap()
         .unwrap();
-    assert!(TcpStream::connect(server.addr).await.is_err());
+    assert!(UnixStream::connect(&server.socket).await.is_err());
 }
 
 #[tokio::test]
@@ -654,7 +664,14 @@ async fn requests_of_web_pages_are_refused() {
     }
 
     // DNS rebinding: the page's own domain name resolves to the loopback address.
-    let stream = TcpStream::connect(server.addr).await.unwrap();
+    let listener = Listener::bind("127.0.0.1:0").await.unwrap().unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(serve(
+        listener,
+        router(&start(config())),
+        std::future::pending(),
+    ));
+    let stream = TcpStream::connect(address).await.unwrap();
     let request = "GET /status HTTP/1.1\r\nHost: evil.example:6784\r\nConnection: close\r\n\r\n";
     let answer = ask_on(stream, request).await;
     assert_eq!((answer.status, answer.body.as_str()), refused);

@@ -15,6 +15,7 @@ use weave_api_types::v1::{Done, Error};
 use weave_membership::roster::{Hex, SecretKey};
 use weave_mesh::crypto::Password;
 use weave_node::RequestError;
+use weave_node::trust::RosterChange;
 use weave_node_handle::NodeHandle;
 use weave_types::address::Cidr;
 use weave_types::owner::OwnerId;
@@ -60,7 +61,9 @@ async fn init(node: NodeHandle, request: InitCluster) -> Result<Done, Error> {
 }
 
 async fn lock(node: NodeHandle, request: LockCluster) -> Result<Locked, Error> {
-    Ok(node.lock_cluster(request).await?)
+    let mut locked = node.lock_cluster(request).await?;
+    locked.unreachable = wait_for_hosts(&node, RosterChange::Lock, &locked.unreachable).await?;
+    Ok(locked)
 }
 
 async fn recover(node: NodeHandle, request: Recover) -> Result<Recovered, Error> {
@@ -76,16 +79,24 @@ async fn revoke(node: NodeHandle, request: RevokeHost) -> Result<Revoked, Error>
     let mut revoked = node.revoke(request.host, key).await?;
     let key = revoked.key.parse().map_err(RequestError::internal)?;
 
-    // Don't wait for hosts that were already unreachable.
-    let absent = std::mem::take(&mut revoked.unconfirmed);
+    let change = RosterChange::Revocation(key);
+    revoked.unconfirmed = wait_for_hosts(&node, change, &revoked.unconfirmed).await?;
+    Ok(revoked)
+}
+
+/// Waits for the confirmations of a change, except from hosts that were already `absent`. Returns the
+/// nicknames of all that have not confirmed it.
+async fn wait_for_hosts(
+    node: &NodeHandle,
+    change: RosterChange,
+    absent: &[String],
+) -> Result<Vec<String>, Error> {
     let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
     let mut interval = MIN_ASK_INTERVAL;
     loop {
-        revoked.unconfirmed = node.unconfirmed(key).await?;
-        if revoked.unconfirmed.iter().all(|host| absent.contains(host))
-            || Instant::now() >= deadline
-        {
-            return Ok(revoked);
+        let unconfirmed = node.unconfirmed(change).await?;
+        if unconfirmed.iter().all(|host| absent.contains(host)) || Instant::now() >= deadline {
+            return Ok(unconfirmed);
         }
 
         sleep(interval).await;
@@ -101,7 +112,10 @@ async fn apply_revocation(
 }
 
 async fn change_grants(node: NodeHandle, request: ChangeGrants) -> Result<HostGrants, Error> {
-    Ok(node.change_grants(request).await?)
+    let mut changed = node.change_grants(request).await?;
+    let change = RosterChange::Grant(changed.key.parse().map_err(RequestError::internal)?);
+    changed.unreachable = wait_for_hosts(&node, change, &changed.unreachable).await?;
+    Ok(changed)
 }
 
 async fn invite(node: NodeHandle, request: Invitation) -> Result<Done, Error> {

@@ -120,9 +120,9 @@ async fn admit(route: Route, request: Request) -> Result<AdmittedRequest, Error>
     let access = request.extensions().get::<Access>();
     if access.is_none_or(|access| *access < route.access) {
         return Err(ErrorCode::Forbidden.error(match route.access {
-            Access::Root => "only root may run the CNI plugin, or attach containers",
-            Access::Operator => "only root and the group 'weave' may see this: use sudo",
-            Access::Reader => "the caller is unknown",
+            Access::Root => "only root may run the CNI plugin, or attach containers".to_owned(),
+            Access::Operator => weave_http::operator_advice(),
+            Access::Reader => "the caller is unknown".to_owned(),
         }));
     }
 

@@ -35,12 +35,20 @@ pub(super) async fn apply(
     }
 
     let before = view(&host).await?.world;
-    let applied = block_in_place(|| {
+    let applied: Vec<_> = block_in_place(|| {
         documents
             .iter()
             .map(|document| explain::describe_applied(&before, document))
             .collect()
     });
+
+    let weakened = applied.iter().find(|new| new.is_audit && new.was_enforced);
+    if let Some(weakened) = weakened.filter(|_| !request.stop_enforcing) {
+        return Err(rejected(format!(
+            "{} is enforced, and would then only be audited. Nothing was applied. Audit it under another name, or add --stop-enforcing",
+            weakened.document
+        )));
+    }
 
     let warnings = host.node.apply_policies(documents).await?;
     let saved = save(&host, warnings).await?;

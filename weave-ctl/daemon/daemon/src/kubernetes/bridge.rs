@@ -6,7 +6,6 @@ use anyhow::{Context as _, Result};
 use weave_api_types::v1::addresses::AddressUse;
 use weave_endpoints::host::AddHostAddresses;
 use weave_endpoints::{Endpoints, WantedAddress};
-use weave_firewall::expose::Masquerade;
 
 /// Maximum wait for an address, after which the caller reports the problem and tries again.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -20,7 +19,8 @@ pub(super) async fn expose(words: &[String], endpoints: &Endpoints) -> Result<()
         wanted,
         purpose: AddressUse::Expose,
         with_dns: false,
-        masquerade: masquerade == Masquerade::On,
+        masquerade,
+        route: true,
         name: None,
     };
     endpoints.add_host_addresses(request, Some(TIMEOUT)).await?;
@@ -28,14 +28,14 @@ pub(super) async fn expose(words: &[String], endpoints: &Endpoints) -> Result<()
 }
 
 /// Parses `WEAVE_EXPOSE_IP` as arguments of `weave expose`, because Weave Net passes the variable
-/// to that command.
-fn parse(words: &[String]) -> Result<(Vec<WantedAddress>, Masquerade)> {
+/// to that command. Returns the addresses, and whether to masquerade.
+fn parse(words: &[String]) -> Result<(Vec<WantedAddress>, bool)> {
     let mut wanted = Vec::new();
-    let mut masquerade = Masquerade::On;
+    let mut masquerade = true;
     let mut words = words.iter();
     while let Some(word) = words.next() {
         match word.as_str() {
-            "--without-masquerade" => masquerade = Masquerade::Off,
+            "--without-masquerade" => masquerade = false,
             // The name has no effect, because WeaveDNS is off on Kubernetes.
             "-h" => {
                 words.next().context("-h needs a name")?;
@@ -57,17 +57,14 @@ fn parse(words: &[String]) -> Result<(Vec<WantedAddress>, Masquerade)> {
 mod tests {
     use super::*;
 
-    fn parsed(text: &str) -> Result<(Vec<WantedAddress>, Masquerade)> {
+    fn parsed(text: &str) -> Result<(Vec<WantedAddress>, bool)> {
         let words: Vec<_> = text.split_whitespace().map(str::to_owned).collect();
         parse(&words)
     }
 
     #[test]
     fn the_variable_takes_the_arguments_of_expose() -> Result<()> {
-        assert_eq!(
-            parsed("")?,
-            (vec![WantedAddress::Any(None)], Masquerade::On)
-        );
+        assert_eq!(parsed("")?, (vec![WantedAddress::Any(None)], true));
 
         let both = vec![
             WantedAddress::Any(None),
@@ -75,7 +72,7 @@ mod tests {
         ];
         assert_eq!(
             parsed("net:default ip:10.8.0.1/24 -h node --without-masquerade")?,
-            (both, Masquerade::Off)
+            (both, false)
         );
 
         for wrong in ["10.8.0.1", "224.0.0.1/24", "--what", "-h"] {

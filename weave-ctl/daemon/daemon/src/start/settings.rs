@@ -26,6 +26,7 @@ pub(super) fn host(
         options: Arc::clone(&options.config),
         uses_docker: options.docker_api.is_some(),
         is_kubernetes: options.kubernetes.is_some(),
+        has_host_key: options.host_key == Some(true),
         mtu: match options.config.mtu {
             Mtu::Auto => None,
             Mtu::Bytes(bytes) => Some(bytes.into()),
@@ -52,7 +53,13 @@ pub(super) fn node(
     // The node advertises only IP addresses. Host names in the option are used only in join tokens.
     let advertised = ParsedPeers::new(&options.config.advertise_address, options.config.port).known;
 
+    // On Kubernetes, the list of nodes decides who may connect.
+    let is_protected = passwords.is_some()
+        || matches!(host_key, HostKey::Saved(_))
+        || options.kubernetes.is_some();
+
     weave_node::Config {
+        refuses_strangers: !is_protected && !options.admits_strangers,
         nickname: options.nickname.clone(),
         is_name_given: options.name.is_some(),
         discovery: !options.config.no_discovery,

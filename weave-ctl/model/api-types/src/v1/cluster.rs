@@ -70,20 +70,17 @@ operation!(LockCluster => Locked, Route::post("/v1/cluster/lock", Access::Operat
 pub struct Locked {
     /// False if the cluster was already locked.
     pub changed: bool,
-    /// Nicknames of the hosts that cannot hear of the change now.
+    /// Nicknames of the hosts that have not confirmed the change.
     pub unreachable: Vec<String>,
 }
 
 impl fmt::Display for Locked {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if !self.changed {
-            return writeln!(f, "The cluster is already locked.");
-        }
-
-        writeln!(
-            f,
-            "The cluster is locked: only hosts with a key can connect, and only admins can change policies."
-        )?;
+        f.write_str(if self.changed {
+            "The cluster is locked: only hosts with a key can connect, and only admins can change policies.\n"
+        } else {
+            "The cluster is already locked.\n"
+        })?;
         if self.unreachable.is_empty() {
             return Ok(());
         }
@@ -91,7 +88,7 @@ impl fmt::Display for Locked {
         let names = self.unreachable.join(", ");
         writeln!(
             f,
-            "These hosts are unreachable, and accept the password until they connect to an up-to-date host: {names}"
+            "These hosts have not confirmed it, and accept the password until they connect to an up-to-date host: {names}"
         )
     }
 }
@@ -315,12 +312,15 @@ operation!(ChangeGrants => HostGrants, Route::post("/v1/hosts/grants", Access::O
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct HostGrants {
     pub nickname: String,
+    /// Public key of the host, in hexadecimal.
+    #[serde(default)]
+    pub key: String,
     /// Projects to which the host is limited; empty for no limit.
     pub projects: Vec<String>,
     pub grants: Grants,
     /// Named networks that the host uses although they are outside its scope. Its containers there are cut off.
     pub refused_networks: Vec<String>,
-    /// Nicknames of the hosts that cannot hear of the change now.
+    /// Nicknames of the hosts that have not confirmed the change.
     pub unreachable: Vec<String>,
 }
 
@@ -353,7 +353,7 @@ impl fmt::Display for HostGrants {
         let names = self.unreachable.join(", ");
         writeln!(
             f,
-            "These hosts are unreachable, and learn of it when they connect: {names}"
+            "These hosts have not confirmed it, and learn of it when they connect: {names}"
         )
     }
 }

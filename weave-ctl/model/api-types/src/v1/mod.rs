@@ -73,7 +73,7 @@ pub enum Access {
     Reader,
     /// Any user who can open the Unix socket, which belongs to the group `weave`.
     Operator,
-    /// Root of this host.
+    /// Root of this host, on the Unix socket.
     Root,
 }
 

@@ -38,6 +38,9 @@ pub struct ApplyPolicies {
     /// Whether denials are only reported.
     #[serde(default)]
     pub audit: bool,
+    /// Whether a document whose denials are only reported may replace one that is enforced.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stop_enforcing: bool,
 }
 operation!(ApplyPolicies => PolicyChange, Route::post("/v1/policies/apply", Access::Operator).with_body_limit(FILES_LIMIT));
 
@@ -59,7 +62,7 @@ pub struct PolicyChange {
     pub applied: Vec<AppliedDocument>,
     pub deleted: Vec<DocumentName>,
     pub overridden: Vec<OverriddenFile>,
-    /// Reasons why the rules may not be in force everywhere, for people.
+    /// Reasons why the change may not be in force everywhere, for people. Empty once all hosts have confirmed it.
     pub warnings: Vec<String>,
 }
 

@@ -486,6 +486,7 @@ impl Cni {
                 wanted: vec![existing.unwrap_or(WantedAddress::Any(Some(subnet)))],
                 purpose: AddressUse::Gateway,
                 masquerade: true,
+                route: false,
                 name: None,
                 with_dns: false,
             },

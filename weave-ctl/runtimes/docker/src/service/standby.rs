@@ -92,7 +92,7 @@ pub async fn container_losses(host: &EngineUrl, is_ours: impl Fn(Ipv4Addr) -> bo
             losses.extend(describe_loss(&container, &is_ours));
             losses.extend(project_loss(&container));
             if container.running && container.labels.contains_key(weave_policy::sandbox::LABEL) {
-                losses.push(sandbox_loss(&container.name));
+                losses.push(restricted_loss(&container.name));
             }
         }
     }
@@ -100,10 +100,10 @@ pub async fn container_losses(host: &EngineUrl, is_ours: impl Fn(Ipv4Addr) -> bo
     losses
 }
 
-/// Describes what a running sandbox loses without weave.
+/// Describes what a sandbox, or a container under a policy, loses without weave.
 #[must_use]
-pub fn sandbox_loss(name: &str) -> String {
-    format!("the limit that the label weave.egress puts on the running container {name}")
+pub fn restricted_loss(name: &str) -> String {
+    format!("all network access of the restricted container {name}")
 }
 
 fn project_loss(container: &DockerContainer) -> Option<String> {

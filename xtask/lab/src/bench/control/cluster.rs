@@ -86,7 +86,7 @@ pub fn converge(lab: &Lab) -> Result<f64> {
 }
 
 fn get(host: &Host, path: &str) -> Result<String> {
-    let address = CONTROL.parse()?;
+    let address: std::net::SocketAddr = CONTROL.parse()?;
     netns::inside(host.netns(), || load::get(address, path, LIMIT))
 }
 

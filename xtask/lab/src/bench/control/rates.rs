@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 use weave_tests::lab::{Host, netns};
-use weave_tests::load::{self, CONTROL, Request};
+use weave_tests::load::{self, Request};
 use weave_tests::process;
 use weave_tests::soak::sample;
 
@@ -112,15 +112,21 @@ fn run_load_client(
         &addresses.to_string(),
         &connections.to_string(),
     ]);
+    command.arg(host.run_dir().join("control.sock"));
 
     netns::enter(&mut command, host.netns())?;
     let printed = process::run(&mut command, LIMIT)?.ok()?;
     Ok(serde_json::from_str(&printed)?)
 }
 
-/// Sends the requests to the daemon in the current network namespace and prints [`RequestSeries`]
+/// Sends the requests to the daemon's socket and prints [`RequestSeries`]
 /// as JSON.
-pub fn load(task: &str, addresses: usize, connections: usize) -> Result<()> {
+pub fn load(
+    task: &str,
+    addresses: usize,
+    connections: usize,
+    socket: &std::path::Path,
+) -> Result<()> {
     let request = match task {
         "allocate" => Request::allocate,
         _ => Request::free,
@@ -137,7 +143,12 @@ pub fn load(task: &str, addresses: usize, connections: usize) -> Result<()> {
         })
         .collect();
 
-    let load = load::run(CONTROL.parse()?, &scripts, LIMIT, &AtomicUsize::new(0))?;
+    let load = load::run(
+        socket2::SockAddr::unix(socket)?,
+        &scripts,
+        LIMIT,
+        &AtomicUsize::new(0),
+    )?;
     let mut times = Vec::with_capacity(addresses);
     for answer in load.answers.iter().flatten() {
         ensure!(answer.status < 300, "{answer:?}");

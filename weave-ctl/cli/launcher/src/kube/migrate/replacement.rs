@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use weave_cni::directories::{BIN_DIR, CONF_DIR};
 use weave_kube::objects::{
-    Container, DAEMON_CONTAINER, DAEMON_SET, INIT_CONTAINER, NPC_CONTAINER, PodSpec, Volume,
+    Container, DAEMON_CONTAINER, DAEMON_SET, EnvVar, INIT_CONTAINER, NPC_CONTAINER, PodSpec, Volume,
 };
 
 use super::cluster::{ADMISSION_POLICY, DaemonSet, LAST_APPLIED, LiveCluster};
@@ -291,6 +291,19 @@ fn merge_daemon(live: &DaemonSet, standard: &Container) -> Result<Container, Fai
     daemon.env.extend(settings.cloned());
     if let Some(sources) = old.other.get("envFrom") {
         daemon.other.insert("envFrom".to_owned(), sources.clone());
+    }
+
+    // Weave Net serves its metrics on all addresses, and Prometheus may scrape them there.
+    if old
+        .env
+        .iter()
+        .all(|variable| variable.name != "WEAVE_METRICS_ADDR")
+    {
+        daemon.env.push(EnvVar {
+            name: "WEAVE_METRICS_ADDR".to_owned(),
+            value: Some("0.0.0.0:6782,0.0.0.0:6781".to_owned()),
+            other: serde_json::Map::new(),
+        });
     }
 
     // Take HAIRPIN_MODE from the container that installs the CNI plugin, where it had its effect.
