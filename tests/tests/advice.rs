@@ -98,33 +98,6 @@ const OF_HOSTS: &[AdviceCase] = &[
         afterwards: &[],
     },
     AdviceCase {
-        finding: "duplicate-nickname",
-        fault: &[
-            (3, "weave invite >token"),
-            (
-                4,
-                "weave join --no-restart --nickname h2 --token-file token",
-            ),
-        ],
-        host: 3,
-        steps: &[
-            AdviceStep {
-                host: 4,
-                start: "weave reset",
-                values: &[(
-                    "reset",
-                    "reset --yes 2>&1 | sed -n \"s/.*weave revoke \\([0-9a-f]*\\).*/\\1/p\" >key",
-                )],
-            },
-            AdviceStep {
-                host: 3,
-                start: "weave revoke",
-                values: &[("KEY", "$(cat key)")],
-            },
-        ],
-        afterwards: &[],
-    },
-    AdviceCase {
         finding: "owner-unreachable",
         fault: &[(2, "docker run --rm --net=weave box true; weave stop")],
         host: 1,

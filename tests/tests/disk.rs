@@ -7,6 +7,7 @@ use std::process::Command;
 use std::sync::atomic::AtomicUsize;
 
 use anyhow::{Context, Result, ensure};
+use weave_tests::engine::Engine;
 use weave_tests::lab::{Host, Lab, Plan};
 use weave_tests::load::{self, Request, TimedResponse};
 use weave_tests::process::{self, LIMIT, wait_for};
@@ -206,5 +207,34 @@ fn allocations_resume_after_a_read_only_or_emptied_disk() {
             ensure!(owned.contains(&format!("\"{id}\"")), "{id}: {owned}");
         }
         Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn containers_that_a_full_disk_kept_down_come_back() {
+    Plan::mesh(1).test("full-docker", |lab: &Lab| {
+        let host = lab.host(1)?;
+        let disk = Disk::mount(host.data_dir())?;
+        let mut engine = Engine::start(host)?;
+        engine.launch(&[])?;
+        engine.sh("weave-ctl network create shop")?;
+        for network in ["shop", "weave"] {
+            engine.run_with(
+                "box",
+                &["--net", network, "--restart=always", "--stop-signal=KILL"],
+            )?;
+        }
+
+        disk.fill()?;
+        allocate_until_refused(host, "x")?;
+        engine.stop_dockerd()?;
+        engine.start_dockerd()?;
+        disk.free_space()?;
+
+        wait_for("both containers", LIMIT, || {
+            let running = engine.sh("docker ps -q --filter status=running")?;
+            Ok((running.lines().count() == 2).then_some(()))
+        })
     });
 }

@@ -304,7 +304,10 @@ fn a_replaced_program_is_used_after_a_restart_and_after_a_crash() {
         let program = copy_program(host)?;
         let replace = format!("cp {program} {program}.new; mv {program}.new {program}");
 
-        host.sh(&format!("{program} join {}", init_and_invite(other)?))?;
+        host.sh(&format!(
+            "{program} join --nickname near {}",
+            init_and_invite(other)?
+        ))?;
         let ((near, _), (far, address)) = (host.attached("near")?, other.attached("far")?);
         other.wait_connections(1, "established unencrypted fastdp")?;
         near.wait_ping(address)?;

@@ -129,7 +129,8 @@ fn check_takeover(underlay: Underlay) {
         };
 
         let seed = format!("seed={},{}", first.peer_name(), second.peer_name());
-        second.launch(&["--ipalloc-init", &seed])?;
+        // The lab's IPv6 addresses are public.
+        second.launch(&["--no-password", "--ipalloc-init", &seed])?;
         let (far, there) = second.attached("far")?;
         // Unsolicited IPv6 packets from the container would correct the forwarding table.
         far.exec(&["sysctl", "-qw", "net.ipv6.conf.all.disable_ipv6=1"])?.ok()?;
@@ -599,7 +600,9 @@ fn labels_end_when_their_host_runs_weave_net_again_or_leaves() {
                 clients.push(client);
             }
 
-            policy::apply(first, &policy::only_between("client", "server", 80))?;
+            // A host can go back only while no rules restrict its own containers.
+            let [_, of_server] = policy::only_between("client", "server", 80);
+            policy::apply(first, &[of_server])?;
             (1..=3).try_for_each(|number| wait_verdict(first, &server, number, true))?;
 
             removed.weave(&["stop"])?.ok()?;
@@ -610,8 +613,14 @@ fn labels_end_when_their_host_runs_weave_net_again_or_leaves() {
             let _weave_net = MeshPeer::start(returning, &[&peer])?;
             wait_verdict(first, &server, 1, false)?;
 
-            // This fails if a host does not confirm the change.
-            policy::apply(first, &policy::only_between("other", "another", 80))?;
+            // Only the host with Weave Net is missed.
+            let [other, _] = policy::only_between("other", "another", 80);
+            let missed =
+                policy::run_with_file(first, &["apply"], &other.to_string())?.fails_with(2)?;
+            ensure!(
+                missed.lines().count() == 1 && missed.contains("runs Weave Net"),
+                "{missed}"
+            );
 
             // The containers of a host that is only stopped keep their rights.
             wait_verdict(first, &server, 3, true)?;

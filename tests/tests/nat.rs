@@ -434,9 +434,13 @@ fn wait_transport(host: &Host, is_over_tcp: bool) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn frames_go_over_tcp_while_udp_is_blocked() {
-    for (name, plan) in [
-        ("nat-tcp-open", Plan::mesh(2).without_keys()),
-        ("nat-tcp", Plan::mesh(2)),
+    for (name, plan, options) in [
+        (
+            "nat-tcp-open",
+            Plan::mesh(2).without_keys(),
+            &["--no-password"][..],
+        ),
+        ("nat-tcp", Plan::mesh(2), &[]),
     ] {
         plan.test(name, |lab: &Lab| {
             let internet = lab.internet(&[HostPlacement::Public, HostPlacement::NoUdp])?;
@@ -445,7 +449,7 @@ fn frames_go_over_tcp_while_udp_is_blocked() {
             // Only port 443 leaves the site.
             public.sh("nft 'table ip web { chain in { type nat hook prerouting priority -100; tcp dport 443 redirect to 6783; udp dport 443 redirect to 6783; }; }'")?;
             internet.at_router(hidden, "nft add rule inet nat passing oifname wan tcp dport != 443 drop")?;
-            public.launch(&[])?;
+            public.launch(options)?;
             hidden.launch(&[&format!("{}:443", internet.address(public))])?;
 
             let (near, far) = (public.endpoint("c")?, hidden.endpoint("c")?);

@@ -57,7 +57,11 @@ fn a_host_without_a_password_refuses_strangers_unless_it_is_opened() {
             host.launch(&["--no-password"])?;
             host.weave(&["restart"])?.ok()?;
             stranger.launch(&["198.51.100.1"])?;
-            host.wait_connections(1, "established")
+            host.wait_connections(1, "established")?;
+
+            host.weave(&["options", "unset", "no-password"])?.ok()?;
+            host.sh("! weave-ctl options | grep '^no-password .*true'")
+                .map(drop)
         });
 }
 
@@ -98,10 +102,15 @@ fn a_change_of_the_whole_cluster_names_the_hosts_that_lack_it() {
             .try_for_each(|command| command()?.ok().map(drop))?;
 
         // At first the host still counts as connected.
-        lab.link(absent, false)?;
-        check_unconfirmed(commands[2])?;
+        for command in commands.into_iter().step_by(2) {
+            lab.link(absent, false)?;
+            check_unconfirmed(command)?;
 
-        lab.link(absent, true)?;
+            lab.link(absent, true)?;
+            absent.weave(&["restart"])?.ok()?;
+            admin.wait_connections(2, "established")?;
+        }
+
         absent.weave(&["stop"])?.ok()?;
         wait_for("the host to be missed", LIMIT, || {
             Ok((admin.report()?.unreachable_hosts() == [absent.name()]).then_some(()))
@@ -223,6 +232,36 @@ fn options_are_those_of_the_daemon_whatever_the_shell_has_set() {
             ))?;
             ensure!(line.contains(value), "{line}");
         }
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_cluster_that_moves_to_host_keys_routes_only_on_request() {
+    Plan::mesh(1).without_keys().test("expose-lock", |lab| {
+        let host = lab.host(1)?;
+        let rules = || host.sh("nft --stateless list table ip weave");
+        host.launch(&["--password", "one-long-password"])?;
+        host.sh("weave-ctl expose")?;
+        let routed = rules()?;
+
+        host.sh("weave-ctl init && weave-ctl lock")?;
+        wait_for("the rules to change", LIMIT, || {
+            Ok((rules()? != routed).then_some(()))
+        })?;
+        let closed = rules()?;
+        host.sh("weave-ctl restart && weave-ctl expose")?;
+        ensure!(rules()? == closed);
+
+        host.sh("weave-ctl expose --route")?;
+        ensure!(rules()? != closed);
+        let again = host.weave(&["expose"])?;
+        ensure!(
+            again.stderr.contains("now admits this host, and clients"),
+            "{again}"
+        );
+        ensure!(rules()? == closed);
         Ok(())
     });
 }

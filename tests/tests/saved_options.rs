@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use anyhow::{Result, ensure};
 use serde_json::json;
 use weave_tests::lab::{Host, Plan};
-use weave_tests::policy::{self, App, apply, network_policy, only_between};
+use weave_tests::policy::{self, App, network_policy, only_between};
 use weave_tests::process::{LIMIT, wait_for};
 
 const PASSWORD: &str = "correct horse battery staple";
@@ -166,7 +166,9 @@ fn lost_policies_and_labels_open_nothing() {
         other.weave(&["stop"])?.ok()?;
 
         let documents = only_between("client", "server", 80);
-        apply(host, &documents)?;
+        let apply_alone =
+            || policy::run_with_file(host, &["apply"], &policy::list(&documents))?.fails_with(2);
+        apply_alone()?;
         let listener = server.listen(80)?;
         wait_for("the marks of three ports", LIMIT, || {
             Ok((host.sh("ip link")?.matches("weave-labelled").count() == 3).then_some(()))
@@ -197,7 +199,7 @@ fn lost_policies_and_labels_open_nothing() {
         outsider.cannot_connect(&listener)?;
 
         // With the documents back, containers are blocked until they get their labels again.
-        apply(host, &documents)?;
+        apply_alone()?;
         wait_doctor(host, "lost with the data directory")?;
         other.launch(&[&host.address().to_string()])?;
         reattach(host, &outsider, &["--label=app=stranger"])?;

@@ -400,7 +400,7 @@ fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, nea
             // The host has an address on the bridge, and is the container's default gateway.
             let (bridge, host) = (address_of(exposed)?, first.address());
             // The IPv6 address follows from the IPv4 address.
-            first.weave(&["expose", "10.32.7.7/12"])?.ok()?;
+            first.weave(&["expose", "--route", "10.32.7.7/12"])?.ok()?;
             ip(
                 container.netns(),
                 format!("route replace default via {bridge}"),

@@ -310,8 +310,8 @@ fn a_mesh_library_peer_is_undisturbed_by_ipv6_addresses() {
             third,
             &["-listen", "IPallocation", &first.ipv4()?.to_string()],
         )?;
-        first.launch(&["--ipalloc-init=consensus=2"])?;
-        // IPv6 address of the first host.
+        first.launch(&["--ipalloc-init=consensus=2", "--no-password"])?;
+        // IPv6 address of the first host, which is a public one.
         second.launch(&["--ipalloc-init=consensus=2", "2001:db8::1"])?;
 
         wait_for("the connection over IPv6", LIMIT, || {

@@ -1,9 +1,10 @@
 //! `weave expose` and `weave hide` (cli.md 4.10).
 
+use weave_api_types::service::HostAddress;
 use weave_operations::address::{self, Requested, WantedAddress};
 use weave_operations::expose::{self, ExposeAccess, ExposeNaming, Forwarding};
 
-use crate::{Env, Failure, Outcome, out};
+use crate::{Env, Failure, Outcome, note, out};
 
 /// Give this host an address, so that it can reach containers
 #[derive(Debug, clap::Args)]
@@ -85,8 +86,20 @@ pub(super) async fn expose(args: ExposeArgs, env: &Env) -> Outcome {
         with_dns: args.with_dns,
     };
 
+    crate::need_root()?;
+    let before = env.client().report().await?.host_addresses;
     let exposed = expose::expose(&wanted, access, naming, env).await?;
     out(&address::line(&exposed));
+
+    // The options replace those of an earlier `expose`, which may have had `--route`.
+    for now in env.client().report().await?.host_addresses {
+        let is_changed = |old: &HostAddress| {
+            (&old.address, &old.uses) == (&now.address, &now.uses) && old.admits != now.admits
+        };
+        if before.iter().any(is_changed) {
+            note(&format!("NOTE: {} now admits {}.", now.address, now.admits));
+        }
+    }
     Ok(())
 }
 

@@ -254,5 +254,17 @@ pub(super) async fn lock(LockArgs { force }: LockArgs, env: &Env) -> Outcome {
 pub(super) async fn recover(args: RecoverArgs, env: &Env) -> Outcome {
     let recovered = trust::recover(args.recovery_key_file.as_deref(), env).await?;
     out(&recovered.to_string());
+    note_unreachable(env).await
+}
+
+/// Names the hosts that learn of a change later. It is for changes that take effect without them.
+pub(crate) async fn note_unreachable(env: &Env) -> Outcome {
+    let report = env.client().report().await?;
+    let names = report.unreachable_hosts().join(", ");
+    if !names.is_empty() {
+        note(&format!(
+            "NOTE: these hosts are unreachable, and learn of it when they connect: {names}"
+        ));
+    }
     Ok(())
 }

@@ -11,7 +11,7 @@ use weave_api_types::network::NetworkState;
 use weave_api_types::v1::networks::{CreateNetwork, ListNetworks, NetworkInfo};
 use weave_client::within;
 use weave_doctor::Severity;
-use weave_inspect::messages::{ClusterView, Container, Wanted};
+use weave_inspect::messages::{ClusterView, Container, Silence, Wanted};
 use weave_types::address::Cidr;
 use weave_types::network::{DEFAULT, NetworkName};
 
@@ -105,6 +105,7 @@ pub(super) async fn network(args: NetworkArgs, env: &Env) -> Outcome {
             let creating = weave_operations::network::create(&request, env);
             let network = with_progress(Some("Creating the network ..."), creating).await?;
             format.print(&json!(network), &format!("{}\n", subnet_text(&network)));
+            crate::hosts::note_unreachable(env).await?;
         }
         Action::Inspect { name, format } => inspect(&name, format, env).await?,
         Action::Rm { names } => remove(names, env).await?,
@@ -129,15 +130,18 @@ async fn remove(names: Vec<NetworkName>, env: &Env) -> Outcome {
     }
     outcome?;
 
-    let report = env.client().report().await?;
-    let unreachable = report.unreachable_hosts();
-    if !unreachable.is_empty() {
-        let names = unreachable.join(", ");
+    // Ask the hosts, as one that has just been cut off still counts as connected.
+    let mut silent = query_cluster(&env.client(), Wanted::default())
+        .await?
+        .silent;
+    silent.retain(|host| !matches!(host.why, Silence::WeaveNet));
+    for host in &silent {
         note(&format!(
-            "WARNING: these hosts are unreachable, and learn of it when they connect: {names}"
+            "WARNING: host {} {}. A network that it uses stays in the cluster until you remove it there.",
+            host.name, host.why
         ));
     }
-    crate::hosts::confirmed(unreachable.is_empty())
+    crate::hosts::confirmed(silent.is_empty())
 }
 
 /// Prints all networks called `name`. There can be more than one after a network partition.

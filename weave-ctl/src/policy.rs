@@ -313,6 +313,9 @@ fn read_file(name: String) -> Result<PolicyFile, Failure> {
         Err(error) if error.kind() == io::ErrorKind::IsADirectory => Err(failure!(
             "{name} is a directory: list its files, as in -f {name}/*.yaml"
         )),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(failure!(
+            "{name} is not UTF-8 text. It may be UTF-16 or Latin-1: save it as UTF-8"
+        )),
         Err(error) => Err(failure!("cannot read {name}: {error}")),
     }
 }

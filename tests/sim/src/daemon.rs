@@ -599,6 +599,7 @@ impl World<Daemon> {
             NodeOutput::AllowedAddresses(allowed) => self.nodes[node].allowed = allowed,
             NodeOutput::AddressUse(allowed) => self.nodes[node].containers.allowed = Some(allowed),
             NodeOutput::OwnRanges(_)
+            | NodeOutput::Shortage(_)
             | NodeOutput::GivenPeers(_)
             | NodeOutput::Multicast(_)
             | NodeOutput::Unicast(..) => {}

@@ -368,6 +368,18 @@ pub fn disk(host: &Host) -> PathBuf {
     host.run_dir().with_file_name("node")
 }
 
+/// Runs a command of weave as root on a node, which has the daemon's socket in its own `/run`.
+///
+/// # Errors
+/// If the node has not started.
+pub fn weave_on(host: &Host, args: &[&str]) -> Result<process::Output> {
+    let socket = format!(
+        "WEAVE_HTTP_ADDR=/proc/{}/root/run/weave/control.sock",
+        init_pid(host)?
+    );
+    host.exec(&[&["env", &socket, "weave-ctl"], args].concat())
+}
+
 /// Returns the ID of a node's first process.
 fn init_pid(host: &Host) -> Result<i32> {
     Ok(fs::read_to_string(disk(host).join("pid"))?.trim().parse()?)

@@ -8,8 +8,8 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::config::{
-    ADMIN, BRIDGED, Config, Container, DOCKER0, Firewall, GROUP, HOSTS, LINK_LOCAL, Node,
-    ON_EVERY_LINK, PORTS, Service, ServiceKind, docker_gateway, is_internal, is_named,
+    ADMIN, BRIDGED, Config, Container, DOCKER0, Firewall, GROUP, HOSTS, LINK_LOCAL, Membership,
+    Node, ON_EVERY_LINK, PORTS, Service, ServiceKind, docker_gateway, is_internal, is_named,
     is_on_docker_bridge, machine_at, network_of, subnet_of, uplink,
 };
 use super::probes::{Probe, ProbeKind};
@@ -464,7 +464,7 @@ impl Config {
 
     fn broadcast(&self, sender: &Container, probe: &Probe, receiver: Node) -> ExpectedOutcome {
         let (source, address, port) = (probe.source, *probe.to.ip(), probe.to.port());
-        let needs_rule = address != GROUP;
+        let needs_rule = address != GROUP || self.membership == Membership::Keys;
         let target = match receiver {
             // The labels of the other host's containers no longer shut a frame out.
             Node::Container(number) if self.is_revoked => {

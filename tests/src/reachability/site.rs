@@ -370,7 +370,10 @@ impl<'a> Site<'a> {
         if self.config.began_as_weave_net {
             let engine = self.engine.as_ref().filter(|_| host == MEMBER);
             let migrate = weave_net::leave_behind(this, engine)?;
-            return Ok(format!("{migrate} {own} {shared} {peer} # after Weave Net"));
+            let multicast = self.config.membership != Membership::Keys;
+            return Ok(format!(
+                "{migrate} {own} {shared} --allow-mcast={multicast} {peer} # after Weave Net"
+            ));
         }
 
         Ok(match self.config.membership {

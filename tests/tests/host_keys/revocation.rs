@@ -142,10 +142,14 @@ fn what_a_revoked_admin_has_done_in_a_partition_is_undone() {
         revoke_without_h3(admin, "h2")?;
 
         join(friend, rogue, &["--admin"])?;
-        rogue.sh(&format!(
-            "{}; weave-ctl policy delete honest",
-            apply("backdated")
-        ))?;
+        for command in [
+            apply("backdated"),
+            "weave-ctl policy delete honest".to_owned(),
+        ] {
+            rogue
+                .exec(&["sh", "-c", &command])?
+                .fails_with(UNCONFIRMED)?;
+        }
         wait_output(member, "weave-ctl policy list", &["backdated"])?;
         wait_roles(member, "h1:admin h2:admin h3:member h4:admin")?;
 

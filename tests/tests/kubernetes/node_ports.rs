@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_policy::kubernetes::BRIDGE_ANNOTATION;
 use weave_tests::kubernetes::{
-    Cluster, PORT, Pod, contrib, eventually, network_policy, request_tcp, request_udp,
+    Cluster, PORT, Pod, contrib, eventually, network_policy, request_tcp, request_udp, weave_on,
 };
 
 use super::policy::{admin_policy, check_blocked, pods};
@@ -71,7 +71,7 @@ impl NodePortFixture<'_> {
         }
 
         let host = self.cluster.lab().host(2)?;
-        let check = host.weave(&["policy", "check", &client.name, &to.to_string()])?;
+        let check = weave_on(host, &["policy", "check", &client.name, &to.to_string()])?;
         ensure!(
             check
                 .stdout
@@ -79,7 +79,7 @@ impl NodePortFixture<'_> {
             "{check}"
         );
 
-        let ping = host.weave(&["ping", &client.name, &to.to_string()])?;
+        let ping = weave_on(host, &["ping", &client.name, &to.to_string()])?;
         ensure!(
             ping.stdout
                 .contains(if is_allowed { "\nOK" } else { "blocked" }),

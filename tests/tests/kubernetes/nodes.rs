@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
-use weave_tests::kubernetes::{Cluster, disk, eventually, pod_spec};
+use weave_tests::kubernetes::{Cluster, disk, eventually, pod_spec, weave_on};
 use weave_tests::lab::{Host, netns};
 use weave_tests::process;
 
@@ -113,7 +113,7 @@ fn a_deleted_node_is_cut_off_although_it_knows_the_password() {
             Ok(())
         })?;
         step("it dials again with the right password", || {
-            h2.weave(&["connect", &h1.address().to_string()])?.ok()?;
+            weave_on(h2, &["connect", &h1.address().to_string()])?.ok()?;
             let pings = netns::run_in(
                 &leaves.netns,
                 &["ping", "-c3", "-W1", &stays.ip.to_string()],

@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use weave_tests::kubernetes::{
     Cluster, PORT, Pod, contrib, eventually, network_policy, pod_spec, request_tcp, request_udp,
+    weave_on,
 };
 use weave_tests::lab::netns;
 
@@ -95,7 +96,7 @@ fn check_own_node(cluster: &Cluster) -> Result<()> {
             connect(&pod, kubelet, SILENCE).is_err(),
             "the pod reaches its kubelet"
         );
-        let check = node.weave(&["policy", "check", &pod.name, &kubelet.to_string()])?;
+        let check = weave_on(node, &["policy", "check", &pod.name, &kubelet.to_string()])?;
         ensure!(check.stdout.starts_with("denied"), "{check}");
         Ok(())
     })?;

@@ -4,7 +4,9 @@ use std::net::SocketAddr;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
-use weave_tests::kubernetes::{Cluster, OUTSIDE, PORT, Pod, eventually, network_policy, pod_spec};
+use weave_tests::kubernetes::{
+    Cluster, OUTSIDE, PORT, Pod, eventually, network_policy, pod_spec, weave_on,
+};
 use weave_tests::{policy, reachability};
 
 use super::policy::{check_blocked, pods};
@@ -15,11 +17,10 @@ const HOST_PORT: u16 = 8000;
 /// Waits until a node says that a connection is allowed, or that it is denied.
 fn wait_check(cluster: &Cluster, from: &Pod, to: SocketAddr, verdict: &str) -> Result<()> {
     eventually(&format!("{to} to be {verdict}"), || {
-        let check =
-            cluster
-                .lab()
-                .host(1)?
-                .weave(&["policy", "check", &from.name, &to.to_string()])?;
+        let check = weave_on(
+            cluster.lab().host(1)?,
+            &["policy", "check", &from.name, &to.to_string()],
+        )?;
         ensure!(check.stdout.starts_with(verdict), "{check}");
         Ok(())
     })

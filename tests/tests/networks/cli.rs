@@ -282,7 +282,7 @@ fn members_get_automatic_and_given_subnets_outside_a_full_range() {
         web.wait_ping(cache)?;
 
         // A host that is exposed to the default network stays closed to the others.
-        left.weave(&["expose"])?.ok()?;
+        left.weave(&["expose", "--route"])?.ok()?;
         let rules = left.sh("nft list chain ip weave from_containers")?;
         ensure!(rules.contains("ip saddr 172.22.1.0/24 drop"), "{rules}");
         Ok(())

@@ -61,7 +61,7 @@ fn denials_are_explained_counted_and_logged() {
 
         // In audit mode, a forbidden connection works and is reported by `policy watch`.
         let watch = second.spawn(&["weave-ctl", "policy", "watch"])?;
-        run_with_file(first, &["apply", "--audit"], ALLOW_WEB)?.ok()?;
+        run_with_file(first, &["apply", "--audit", "--stop-enforcing"], ALLOW_WEB)?.ok()?;
         wait_text(&format!("audit TCP {}:", outsider.ip), || {
             outsider.connect(&listener).and_then(|_| watch.printed())
         })?;
@@ -144,7 +144,7 @@ fn denials_are_explained_counted_and_logged() {
         // `apply` warns if an enforced policy is changed to audit mode, and if its selector matches
         // no container.
         let weakened =
-            run_with_file(first, &["apply", "--audit"], &ALLOW_WEB.replace("server", "typo"))?.ok()?;
+            run_with_file(first, &["apply", "--audit", "--stop-enforcing"], &ALLOW_WEB.replace("server", "typo"))?.ok()?;
         ensure!(
             weakened.contains("NO LONGER ENFORCED") && weakened.contains("there are none yet"),
             "{weakened}"

@@ -78,7 +78,11 @@ fn rules_hold_on_dockers_interfaces_from_the_first_packet_and_without_the_daemon
         ensure!(refusal.contains("rules of these containers: late"), "{refusal}");
 
         // A reset leaves the restricted container closed, also on an interface that it gets later.
+        engine.sh("docker update --restart=always late plain")?;
+        engine.weave(&["stop"])?.ok()?;
         let reset = engine.weave(&["reset", "--force"])?;
+        let policies = engine.sh("docker inspect -f '{{.HostConfig.RestartPolicy.Name}}' late plain")?;
+        ensure!(policies == "no\nalways\n", "{policies}");
         ensure!(reset.success() && reset.stderr.contains("restricted container late"), "{reset}");
         engine.sh("docker network create other && docker network connect other late")?;
         check_closed(&late.netns, &denied)?;

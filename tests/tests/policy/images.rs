@@ -293,3 +293,36 @@ fn an_image_does_not_get_out_of_a_sandbox_of_the_proxy() {
         Ok(())
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn labels_still_count_after_the_image_is_rebuilt() {
+    Plan::mesh(1).test("pol-rebuilt", |lab| {
+        let host = lab.host(1)?;
+        let mut engine = Engine::start(host)?;
+        // The containerd store forgets an image whose tag has moved on.
+        if engine.major_version()? >= 28 {
+            engine.stop_dockerd()?;
+            engine.start_dockerd_with(&["--feature", "containerd-snapshotter=true"])?;
+        }
+        engine.launch(&[])?;
+        engine.sh("weave-ctl network create shop")?;
+
+        import(&engine, "app", &["ENV VERSION=1"])?;
+        for (name, options) in [("db", "-l app=db"), ("web", "-l app=web"), ("guest", "")] {
+            let options = format!("--net=shop --stop-signal=KILL {options}");
+            engine.docker(&run(name, "app", &options))?.ok()?;
+        }
+        let from_web =
+            json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]});
+        apply(host, &[network_policy("db", "db", from_web)])?;
+
+        import(&engine, "app", &["ENV VERSION=2"])?;
+        for restart in ["docker restart web", "weave-ctl restart"] {
+            engine.sh(restart)?;
+            engine.wait_ping("web", "db")?;
+            engine.sh("! docker exec guest ping -c1 -W1 db")?;
+        }
+        Ok(())
+    });
+}

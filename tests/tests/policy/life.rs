@@ -277,7 +277,7 @@ fn a_host_without_bpf_refuses_containers_that_a_policy_selects() {
                 &network_policy("closed", "db", json!({})).to_string(),
             )?;
             ensure!(
-                applied.success() && applied.stderr.contains("cannot enforce"),
+                applied.code == 2 && applied.stderr.contains("cannot enforce"),
                 "{applied}"
             );
 

@@ -65,6 +65,7 @@ pub const STAGES: &[QualifyStage] = &[
     QualifyStage::new("gate-tests", Tier::Gate, &["test --tier gate --allow-flaky"]),
 
     QualifyStage::new("nightly-tests", Tier::Nightly, &["test --tier nightly --allow-flaky"]),
+    QualifyStage::new("upgrade", Tier::Nightly, &["test rolling_upgrade"]),
     // This runs alone, because an emulated Kubernetes cluster can miss its time limit beside other tests.
     QualifyStage::new("ipvs-on-6.12", Tier::Nightly, &["test --kernel 6.12 ipvs"]),
     QualifyStage::new("start-on-docker-20", Tier::Nightly, &["test container-start --allow-flaky"]).with(&[DOCKER_20]),

@@ -559,7 +559,7 @@ impl Host {
         }
 
         match step {
-            UpdateStep::Inspect { saved } => return self.inspect(id, saved.is_some()),
+            UpdateStep::Inspect { saved, .. } => return self.inspect(id, saved.is_some()),
             UpdateStep::CheckRun => return self.check_run(id),
             UpdateStep::Report(ContainerStatus::Running) | UpdateStep::Forget => {}
             UpdateStep::Report(_) => self.remove_names(id),

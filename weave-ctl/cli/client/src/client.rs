@@ -519,6 +519,12 @@ impl DaemonClient {
     fn explain(&self, e: &RequestError) -> String {
         match DaemonLock::holder(&self.run_dir) {
             _ if matches!(e, RequestError::Impostor { .. }) => e.to_string(),
+            _ if self.has_secrets
+                && !self.address.starts_with('/')
+                && !self.is_for_own_daemon() =>
+            {
+                e.to_string()
+            }
             None if presence::is_restart_pending(&self.run_dir) => crate::output::shared_wording(
                 format!("weave container is restarting.\n({e}; 'weave doctor' shows the reason)"),
                 "weave has crashed and is about to start again. 'weave logs' shows why.".to_owned(),

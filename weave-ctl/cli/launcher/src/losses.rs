@@ -12,7 +12,7 @@ use std::time::Duration;
 use weave_daemon::host_key;
 use weave_daemon::inventory::Inventory;
 use weave_daemon::saved_password::SavedPassword;
-use weave_docker::service::standby::restricted_loss;
+use weave_docker::service::standby;
 use weave_host_net::bridge::is_port;
 use weave_membership::roster::{Credentials, HostRole};
 use weave_netlink::Netlink;
@@ -104,7 +104,11 @@ async fn of_dependent_containers(env: &Env) -> BTreeSet<String> {
         failure.print();
         Vec::new()
     });
-    losses.extend(restricted.iter().map(|name| restricted_loss(name)));
+    losses.extend(
+        restricted
+            .iter()
+            .map(|name| format!("all network access of the restricted container {name}")),
+    );
 
     losses
 }
@@ -119,16 +123,22 @@ pub(super) async fn restricted_containers(env: &Env) -> Result<Vec<String>, Fail
 
     let links = nl.links().await?;
     let records = container::all_records(&env.client().without_waiting(), TIMEOUT).await;
-    let name_of = |nsid| {
+    let engine = stop::plugin_record(env).docker;
+
+    let mut names = Vec::new();
+    for (nsid, container) in restricted {
         let mut ports = links.iter().filter(|link| link.peer_nsid == Some(nsid));
         let record = ports.find_map(|port| records.iter().find(|record| record.port == port.name));
-        // Only the daemon knows the names.
-        record.map_or_else(
-            || format!("in network namespace {nsid}"),
-            |record| record.container.name.clone(),
-        )
-    };
-    Ok(restricted.into_iter().map(name_of).collect())
+        let mut name = record.map(|record| record.container.name.clone());
+
+        if let (None, Some(engine), Some(container)) = (&name, &engine, &container) {
+            let asked = tokio::time::timeout(TIMEOUT, standby::name_of(engine, &container.id));
+            name = asked.await.ok().flatten();
+        }
+        let name = name.or(container.map(|container| container.display));
+        names.push(name.unwrap_or_else(|| format!("in network namespace {nsid}")));
+    }
+    Ok(names)
 }
 
 /// State that a departing host leaves behind in its cluster.
@@ -174,8 +184,8 @@ fn may_have_docker(env: &Env) -> bool {
 /// running daemon we cannot tell whether this host is one.
 fn advise_revocation(host: &str) -> String {
     format!(
-        "NOTE: this host's key stays a member of the cluster. Unless the host will return or is a clone of another, \
-         run 'weave revoke {host:.16}' on an admin."
+        "NOTE: this host's key stays a member of the cluster. Run 'weave revoke {host:.16}' on an admin, also \
+         before the host joins again. Don't if it is a clone of another, or if you will restore its backup."
     )
 }
 

@@ -382,12 +382,20 @@ fn working(env: &Env, options: &LaunchOptions) -> Option<BTreeSet<String>> {
     env.follow_daemon();
     let report = report(&env)?;
 
+    // A revoked host stays connected for a moment, to learn why.
+    let is_revoked = |name: &str| {
+        report.cluster.as_ref().is_some_and(|cluster| {
+            let mut hosts = cluster.hosts.iter();
+            cluster.locked && !hosts.any(|host| host.name == name && !host.role.is_excluded())
+        })
+    };
+
     // Use routes as the measure, because a peer only has one while traffic can reach it.
     let mut working: BTreeSet<_> = report
         .router
         .unicast_routes
         .iter()
-        .filter(|route| route.dest != report.router.name)
+        .filter(|route| route.dest != report.router.name && !is_revoked(&route.dest))
         .map(|route| format!("the peer {}", route.dest))
         .collect();
 
@@ -438,6 +446,12 @@ fn add_overrides(layers: &mut ConfigLayers, flags: Flags) -> Outcome {
 }
 
 fn remove_override(layers: &mut ConfigLayers, name: &str) -> Outcome {
+    if name.trim_start_matches('-') == "no-password" && std::mem::take(&mut layers.admits_strangers)
+    {
+        return Ok(());
+    }
+
+    let name = if name == "H" { "proxy-listen" } else { name };
     let key = match weave_config::key_of(name).map_err(Failure::error)? {
         "ipv6" => "ipalloc-range6",
         key => key,

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use weave_api_types::network::NamedNetwork;
 use weave_client::client::DaemonClient;
 use weave_client::presence::{has_data, is_standby_file, our_files};
+use weave_container_net::container::Container;
 use weave_container_net::restricted;
 use weave_daemon::standby;
 use weave_docker::plugin::network::KeepFor;
@@ -87,14 +88,36 @@ pub async fn reset(settings: &ResetSettings, env: &Env) -> Outcome {
 
     // The lock prevents a launch during the removal.
     let lock = DaemonLock::acquire(&paths.run_dir).map_err(Failure::error)?;
-    restricted::cut_off(&Netlink::current().await?).await.map_err(|error| {
+    let closed = restricted::cut_off(&Netlink::current().await?).await.map_err(|error| {
         failure!("cannot cut off the containers that policies restrict, so their rules stay: {error}. Stop them, and run 'weave reset --force'")
     })?;
+    end_restarts(&closed, env).await;
     warn_on_error(disconnect_members(&networks).await);
     remove_all(paths, &env.bridge).await;
     warn_on_error(saved::forget(paths));
     drop(lock);
     Ok(())
+}
+
+/// Keeps Docker from restarting containers that are cut off, as they would come back open.
+async fn end_restarts(containers: &[Container], env: &Env) {
+    let Some(engine) = stop::plugin_record(env).docker else {
+        return;
+    };
+
+    for container in containers {
+        let ending = weave_docker::service::standby::end_restarts(&engine, &container.id);
+        match tokio::time::timeout(STOP_TIMEOUT, ending).await {
+            Ok(Ok(None)) => {}
+            Ok(Ok(Some(name))) => note(&format!(
+                "NOTE: Docker no longer restarts {name}, which would run without its rules. 'docker update --restart' changes that."
+            )),
+            Ok(Err(_)) | Err(_) => note(&format!(
+                "WARNING: Docker may restart {} without its rules: stop it.",
+                container.display
+            )),
+        }
+    }
 }
 
 /// Hands this host's addresses to a peer if possible, and tells the user what else the cluster

@@ -430,7 +430,8 @@ impl ContainerState {
             // Read Docker's files only while its API is unavailable, because they omit the image
             // and may be outdated.
             let saved = self.saved.clone().filter(|_| !context.engine.is_connected);
-            plan.push_back(UpdateStep::Inspect { saved });
+            let image = self.saved.as_ref().and_then(|saved| saved.image.clone());
+            plan.push_back(UpdateStep::Inspect { saved, image });
         }
 
         let Some(current) = plan.pop_front() else {
@@ -583,7 +584,7 @@ impl ContainerState {
 
         SavedContainer {
             directory: container.directory.clone(),
-            image: container.image.clone(),
+            image: container.image.clone().or(earlier.image),
             pid: Some(container.pid),
             restricted_pid: earlier.restricted_pid,
             stop: container.stop,

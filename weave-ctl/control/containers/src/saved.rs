@@ -46,7 +46,7 @@ pub struct StopSettings {
 pub struct SavedContainer {
     /// The engine's directory for this container.
     pub directory: Option<PathBuf>,
-    /// `None` if the image doesn't matter, or has been deleted.
+    /// `None` if the image doesn't matter, or was deleted before the container's first start.
     pub image: Option<ImageConfig>,
     /// Main process of the latest run.
     pub(crate) pid: Option<u32>,

@@ -53,7 +53,7 @@ struct QueryDelay {
 /// let change = ContainerChange::Started;
 /// tracker.handle(Duration::ZERO, TrackerEvent::Container { id: id.clone(), change });
 ///
-/// let step = UpdateStep::Inspect { saved: None };
+/// let step = UpdateStep::Inspect { saved: None, image: None };
 /// assert_eq!(tracker.take_actions(), [TrackerAction::Update { container: id, step }]);
 /// ```
 pub struct ContainerTracker {

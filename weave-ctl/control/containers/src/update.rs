@@ -22,7 +22,12 @@ pub enum UpdateStep {
     ///
     /// Has the outcome [`UpdateOutcome::Running`], [`UpdateOutcome::Stopped`],
     /// [`UpdateOutcome::Escaping`] or [`UpdateOutcome::Missing`].
-    Inspect { saved: Option<SavedContainer> },
+    Inspect {
+        saved: Option<SavedContainer>,
+        /// Settings of the container's image, if known. They never change, but the engine forgets them
+        /// when the image is rebuilt.
+        image: Option<ImageConfig>,
+    },
     /// Reports the container's status to the node, which releases its addresses and names if it has
     /// ended.
     Report(ContainerStatus),
@@ -224,10 +229,10 @@ impl<'a> ContainerAssessment<'a> {
 
         if let Some(obstacle) = container.obstacle.clone() {
             Some(RuleProblem::SandboxStopped(name, obstacle))
-        } else if self.is_cut_off() && !container.is_sandbox {
-            Some(RuleProblem::CutOff(name))
         } else if network.has_lost_endpoint {
             Some(RuleProblem::InterfaceLost(name))
+        } else if self.is_cut_off() && !container.is_sandbox {
+            Some(RuleProblem::CutOff(name))
         } else if self.is_cut_off() {
             Some(RuleProblem::SandboxCutOff(name))
         } else {

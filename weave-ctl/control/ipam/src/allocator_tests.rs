@@ -999,16 +999,28 @@ fn recorded_weave_net_messages_are_understood() {
 }
 
 #[test]
-fn addresses_that_no_container_needs_leave_half_of_a_subnet_free() {
+fn a_request_in_a_full_subnet_tells_all_its_owners() {
     let subnet = "10.2.0.0/27";
     let mut net = AllocatorNetwork::new(subnet, 1, &[InitMode::default(), InitMode::default()]);
-    let mut used = 0;
     for host in 0..2 {
         net.allocate(host, "first", subnet).unwrap();
-        let all = (1..31).map(|last| cidr(&format!("10.2.0.{last}/27")));
-        used += 1 + all
-            .filter(|address| net.allocators[host].take_free(*address).unwrap())
-            .count();
     }
-    assert_eq!(used, 16);
+    for allocator in &mut net.allocators {
+        for last in 1..31 {
+            let address = cidr(&format!("10.2.0.{last}/27"));
+            allocator.take_free(address).unwrap();
+        }
+        allocator.take_shortages();
+    }
+
+    net.out.now += Duration::from_secs(1);
+    assert_eq!(net.allocate(0, "needed", subnet), None);
+
+    for (host, allocator) in net.allocators.iter_mut().enumerate() {
+        let shortages = allocator.take_shortages();
+        assert!(
+            shortages.contains(&cidr(subnet).range()),
+            "host {host}: {shortages:?}"
+        );
+    }
 }

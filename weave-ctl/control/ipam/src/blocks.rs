@@ -73,6 +73,10 @@ pub(super) struct BlockRequests {
     /// Donors and subnets for which such a request was refused since the last tick or change of the
     /// ring.
     pub(crate) refused: BTreeSet<(PeerName, Cidr)>,
+    /// For each subnet in which nobody has space, when its owners were last told so.
+    shortage_told: BTreeMap<Cidr, Now>,
+    /// Ranges in which a request has found no address, since the last [`Allocator::take_shortages`].
+    pub(crate) shortages: Vec<Range>,
     next_return: Option<Now>,
 }
 
@@ -161,7 +165,39 @@ impl Allocator {
             .filter(|donor| !self.blocks.refused.contains(&(*donor, subnet)));
         if donors.any(|donor| self.request_block(out, donor, subnet, count)) {
             self.blocks.awaited.insert(subnet, now);
+        } else {
+            self.tell_of_shortage(out, subnet);
         }
+    }
+
+    /// Asks all owners of a subnet for an address, although none has one. That makes each of them, and
+    /// this host, free those that it only keeps for convenience.
+    fn tell_of_shortage(&mut self, out: &mut dyn ChannelContext, subnet: Cidr) {
+        let now = out.now();
+        let told = &mut self.blocks.shortage_told;
+        told.retain(|_, since| now < *since + FIRST_DELAY);
+        if told.contains_key(&subnet) {
+            return;
+        }
+        told.insert(subnet, now);
+        self.blocks.shortages.push(subnet.range());
+
+        let parts = self
+            .ring
+            .ranges()
+            .filter(|(part, _)| part.overlaps(subnet.range()));
+        let owners: BTreeSet<_> = parts.map(|(_, entry)| entry.peer).collect();
+        for owner in owners {
+            if owner != self.config.name && !out.is_weave_net(owner) {
+                self.request_block(out, owner, subnet, 1);
+            }
+        }
+    }
+
+    /// Returns the ranges in which a request of this host or of another has found no address, since
+    /// the last call.
+    pub fn take_shortages(&mut self) -> Vec<Range> {
+        std::mem::take(&mut self.blocks.shortages)
     }
 
     /// Handles a donor's refusal of space for waiting allocations, by asking the next donor.

@@ -283,6 +283,7 @@ impl Allocator {
                 self.conflicts.duplicates.reserved.remove(&chunk.start);
             }
             None => {
+                self.blocks.shortages.push(range);
                 let _ = self.send(out, from, &IpamUnicast::SpaceDenied(range));
             }
         }

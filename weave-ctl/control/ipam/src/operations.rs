@@ -402,8 +402,8 @@ impl Allocator {
         Some(IpamError::Quota(subnet, self.config.nickname.clone()))
     }
 
-    /// Assigns an address to [`ANONYMOUS`] if it is free in this peer's space, and its subnet has
-    /// plenty of free addresses. Returns whether it did.
+    /// Assigns an address to [`ANONYMOUS`] if it is free in this peer's space. Returns whether it did.
+    /// The caller must free it again if [`Self::take_shortages`] names its range.
     ///
     /// # Errors
     /// [`IpamError::NotSaved`] in read-only mode.
@@ -412,25 +412,14 @@ impl Allocator {
             return Err(IpamError::NotSaved);
         }
 
-        let is_taken = !self.is_paused()
-            && self.manages(cidr.addr)
-            && self.has_plenty(cidr.range())
-            && self.space.claim(cidr.addr).is_ok();
+        let is_taken =
+            !self.is_paused() && self.manages(cidr.addr) && self.space.claim(cidr.addr).is_ok();
         if is_taken {
             self.record(ANONYMOUS, OwnerKind::Other, cidr);
             self.finish();
         }
 
         Ok(is_taken)
-    }
-
-    /// Returns whether this peer would still use at most half of its share of a subnet with one
-    /// more address. This keeps addresses that no container needs from filling the subnet.
-    fn has_plenty(&self, subnet: Range) -> bool {
-        let parts = self.ring.ranges().filter(|(part, _)| part.overlaps(subnet));
-        let owners: BTreeSet<_> = parts.map(|(_, entry)| entry.peer).collect();
-        let share = subnet.size() / owners.len().max(1) as u32;
-        self.space.count_used(subnet) < share / 2
     }
 
     fn record(&mut self, id: &str, kind: OwnerKind, cidr: Cidr) {

@@ -146,6 +146,17 @@ impl OutsideName {
         }
     }
 
+    /// Returns the domain in which a made-up name shows whether a server answers for any name.
+    /// `None` for a name on the internet, which counts even if it comes from a wildcard.
+    #[must_use]
+    pub fn wildcard_domain(&self) -> Option<&str> {
+        let (_, parent) = self.name.split_once('.').unwrap_or_default();
+        let top_level = parent.rsplit('.').next().unwrap_or_default();
+        self.search_domain
+            .as_deref()
+            .or((!is_public_suffix(top_level)).then_some(parent))
+    }
+
     /// Returns whether the name is reserved for the client or its host, such as `localhost`. Such a
     /// name exists although no DNS server has it (RFC 6761 section 6.3).
     #[must_use]

@@ -7,10 +7,12 @@
 //! conversion to text.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use weave_membership::members::Members;
+use weave_types::address::IpNetwork;
 use weave_types::hostname::strip_domain;
 use weave_types::name::PeerName;
 use weave_types::network::Networks;
@@ -98,6 +100,8 @@ pub(crate) struct ReverseEntry {
 pub struct Zone {
     /// Addresses by lower-cased name in wire format.
     names: HashMap<Box<[u8]>, Box<[ZoneAnswer]>>,
+    /// Number of answers below each name that has any, by the results of [`parents`].
+    parents: HashMap<Box<[u8]>, usize>,
     reverse: HashMap<IpAddr, ReverseEntry>,
     pub(crate) former_names: FormerNames,
     /// Containers of this host.
@@ -114,6 +118,33 @@ pub struct Zone {
     pub members: Option<Arc<Members>>,
     /// Named networks of the cluster.
     pub networks: Arc<Networks>,
+}
+
+/// Returns the names above `name`, and the project and network that can qualify it, as in
+/// `db.shop.weave.local`. Those two lack the domain and the final zero.
+fn parents(name: &[u8], answer: &ZoneAnswer) -> Vec<Box<[u8]>> {
+    fn parent(name: &[u8]) -> Option<&[u8]> {
+        let (length, rest) = name.split_first()?;
+        rest.get(usize::from(*length)..)
+            .filter(|rest| rest.len() > 1)
+    }
+    let above = std::iter::successors(parent(name), |name| parent(name));
+
+    let network = answer
+        .tags
+        .network
+        .as_ref()
+        .map(|network| network.name.as_str());
+    let qualifiers = answer
+        .scope
+        .project()
+        .into_iter()
+        .chain(network)
+        .filter_map(wire);
+    let qualifiers =
+        qualifiers.filter_map(|name| Some(name.split_last()?.1.to_ascii_lowercase().into()));
+
+    above.map(Box::from).chain(qualifiers).collect()
 }
 
 impl Zone {
@@ -137,11 +168,39 @@ impl Zone {
             }
         }
 
+        let old = self.names.get(&name).into_iter().flatten();
+        for parent in old.flat_map(|answer| parents(&name, answer)) {
+            if let Entry::Occupied(mut count) = self.parents.entry(parent) {
+                *count.get_mut() -= 1;
+                if *count.get() == 0 {
+                    count.remove();
+                }
+            }
+        }
+        for parent in answers.iter().flat_map(|answer| parents(&name, answer)) {
+            *self.parents.entry(parent).or_default() += 1;
+        }
+
         if answers.is_empty() {
             self.names.remove(&name);
         } else {
             self.names.insert(name, answers.into());
         }
+    }
+
+    /// Returns whether a lower-cased name in the local `domain` has names below it. Both are in wire
+    /// format.
+    #[must_use]
+    pub fn has_names_below(&self, name: &[u8], domain: &[u8]) -> bool {
+        name.strip_suffix(domain).is_some_and(|head| {
+            head.is_empty() || self.parents.contains_key(name) || self.parents.contains_key(head)
+        })
+    }
+
+    /// Returns whether an address in a subnet has a name. Looks at all addresses.
+    #[must_use]
+    pub fn has_address_in(&self, subnet: IpNetwork) -> bool {
+        self.reverse.keys().any(|address| subnet.contains(*address))
     }
 
     /// Returns all names in wire format, with their answers.

@@ -136,6 +136,8 @@ pub enum NodeOutput {
     Zone(ZoneUpdate),
     /// The named networks have changed.
     Networks(Arc<Networks>),
+    /// A request has found no free address in this range.
+    Shortage(Range),
     /// Writes to the disk. Saves are carried out in order, and each is answered by
     /// [`NodeInput::Saved`].
     Save(Save),

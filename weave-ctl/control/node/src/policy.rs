@@ -139,9 +139,8 @@ impl PolicyContext<'_> {
         peer.map_or_else(|| host.to_string(), |peer| peer.nickname.clone())
     }
 
-    /// Returns the hosts of the cluster that cannot confirm a change now, because they are absent or
-    /// run Weave Net.
-    fn silent_hosts(&self) -> BTreeSet<PeerName> {
+    /// Returns the hosts of the cluster, whether they are connected or not.
+    fn hosts(&self) -> BTreeSet<PeerName> {
         let mut hosts = self.roster.map(Roster::names).unwrap_or_default();
         if self.roster.and_then(Roster::lock_record).is_none() {
             hosts.extend(
@@ -151,8 +150,6 @@ impl PolicyContext<'_> {
             );
             hosts.extend(self.mesh.peers().map(|peer| peer.name));
         }
-
-        hosts.retain(|host| !self.can_confirm(*host));
         hosts
     }
 

@@ -200,6 +200,7 @@ impl Daemon {
             }
             NodeOutput::Policy(command) => self.paths.enforce(command),
             NodeOutput::Zone(update) => self.inbox.update_zone(update),
+            NodeOutput::Shortage(range) => self.inbox.report_shortage(range),
             NodeOutput::Networks(networks) => self.inbox.update_networks(networks),
             NodeOutput::Save(save) => self.saver.save(save),
             NodeOutput::Answer(id, mut result) => {

@@ -105,7 +105,9 @@ impl Reporter {
 
         for problem in problems {
             match problem {
-                Problem::Notice(notice) => drop(report.notices.insert(notice)),
+                Problem::Notice(notice) | Problem::Passing(notice, _) => {
+                    report.notices.insert(notice);
+                }
                 Problem::Timeout { error, .. } => process.problems.push(error.to_string()),
                 Problem::Degraded { .. } => {}
             }

@@ -53,20 +53,35 @@ impl SavedPassword {
     }
 
     /// Returns whether `password change` has replaced this password.
-    #[must_use]
-    pub fn was_replaced(&self, password: &Password) -> bool {
-        self.replaced().contains(&hash(password))
+    ///
+    /// # Errors
+    /// If a list of replaced passwords exists, but none can be read.
+    pub fn was_replaced(&self, password: &Password) -> io::Result<bool> {
+        Ok(self.replaced()?.contains(&hash(password)))
     }
 
-    fn replaced(&self) -> BTreeSet<String> {
-        let all: String = self
-            .directories
-            .iter()
-            .map(|directory| {
-                fs::read_to_string(directory.join(REPLACED_PASSWORDS)).unwrap_or_default()
-            })
-            .collect();
-        all.lines().map(str::to_owned).collect()
+    fn replaced(&self) -> io::Result<BTreeSet<String>> {
+        let (mut all, mut failure) = (None, None);
+        for directory in &self.directories {
+            let file = directory.join(REPLACED_PASSWORDS);
+            match fs::read_to_string(&file) {
+                Ok(text) => all
+                    .get_or_insert_with(BTreeSet::new)
+                    .extend(text.lines().map(str::to_owned)),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => {
+                    failure = Some(io::Error::other(format!(
+                        "cannot read {}: {error}",
+                        file.display()
+                    )))
+                }
+            }
+        }
+
+        match (all, failure) {
+            (None, Some(failure)) => Err(failure),
+            (all, _) => Ok(all.unwrap_or_default()),
+        }
     }
 
     /// Saves the passwords in all directories that can be written.
@@ -74,7 +89,7 @@ impl SavedPassword {
     /// # Errors
     /// Fails if any directory cannot be written.
     pub fn save(&self, passwords: &Passwords) -> io::Result<()> {
-        let mut replaced = self.replaced();
+        let mut replaced = self.replaced()?;
         replaced.extend(passwords.previous.as_ref().map(hash));
         replaced.remove(&hash(&passwords.current));
         let replaced: String = replaced.into_iter().map(|hash| hash + "\n").collect();

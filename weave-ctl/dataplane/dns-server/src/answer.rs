@@ -163,6 +163,8 @@ pub(crate) struct ResponseBuilder<R> {
     /// Whether the last query should go directly to the upstream servers. Docker's server would
     /// either just forward it, or wrongly answer with a container of another project.
     pub(crate) bypasses_docker: bool,
+    /// Addresses whose reverse names lie below the last query's name, if that was forwarded.
+    pub(crate) reverse_zone: Option<IpNetwork>,
     /// External names that must be looked up upstream before the last query can be answered.
     pub(crate) unchecked: Vec<OutsideName>,
     /// Egress rules of the client, if it has any.
@@ -177,6 +179,7 @@ impl<R: Rng> ResponseBuilder<R> {
             rng,
             chosen: Vec::new(),
             bypasses_docker: false,
+            reverse_zone: None,
             unchecked: Vec::new(),
             rules: None,
         }
@@ -196,46 +199,64 @@ impl<R: Rng> ResponseBuilder<R> {
         self.unchecked.clear();
         self.chosen.clear();
         self.bypasses_docker = false;
+        self.reverse_zone = None;
 
+        let query = match Query::read(request) {
+            Ok(query) if query.header.flags & wire::QR == 0 => query,
+            Err(Some(header))
+                if header.flags & wire::QR == 0 && client.access != ClientAccess::Denied =>
+            {
+                put_head(out, header, None, rcode::FORMERR);
+                return QueryVerdict::Malformed;
+            }
+            _ => return QueryVerdict::Ignore,
+        };
+
+        let verdict = self.answer_query(&query, zone, outside, client, out);
+        query.put_opt(out);
+        verdict
+    }
+
+    fn answer_query(
+        &mut self,
+        query: &Query<'_>,
+        zone: &Zone,
+        outside: &OutsideNames,
+        client: QueryClient,
+        out: &mut Vec<u8>,
+    ) -> QueryVerdict {
         let verdict = match client.access {
             // For a client without full access, `Forward` is turned into a refusal below.
             ClientAccess::Denied => QueryVerdict::Forward,
             ClientAccess::Full | ClientAccess::Local => {
-                self.answer_locally(request, zone, outside, client, out)
+                self.answer_locally(query, zone, outside, client, out)
             }
         };
         if verdict != QueryVerdict::Forward || client.access == ClientAccess::Full {
             return verdict;
         }
 
-        match Query::read(request) {
-            // Right after startup the clients' subnets are unknown too, so wait instead of
-            // refusing.
-            Ok(_) if matches!(zone.gaps, ZoneGaps::Everything) => QueryVerdict::Delay,
-            Ok(query) if query.header.flags & wire::QR == 0 => {
-                put_head(out, query.header, query.question, rcode::REFUSED);
-                QueryVerdict::Refused
-            }
-            _ => QueryVerdict::Ignore,
+        // Right after startup the clients' subnets are unknown too, so wait instead of refusing.
+        if matches!(zone.gaps, ZoneGaps::Everything) {
+            return QueryVerdict::Delay;
         }
+        put_head(out, query.header, query.question, rcode::REFUSED);
+        QueryVerdict::Refused
     }
 
     fn answer_locally(
         &mut self,
-        request: &[u8],
+        query: &Query<'_>,
         zone: &Zone,
         outside: &OutsideNames,
         client: QueryClient,
         out: &mut Vec<u8>,
     ) -> QueryVerdict {
-        let query = match Query::read(request) {
-            Ok(query) if query.header.flags & wire::QR == 0 => query,
-            Err(Some(header)) if header.flags & wire::QR == 0 => {
-                put_head(out, header, None, rcode::FORMERR);
-                return QueryVerdict::Malformed;
-            }
-            _ => return QueryVerdict::Ignore,
-        };
+        if query.has_unknown_edns() {
+            // The OPT record has the error.
+            put_head(out, query.header, query.question, rcode::OK);
+            return QueryVerdict::Malformed;
+        }
         let Some(question) = query.question else {
             put_head(out, query.header, None, rcode::FORMERR);
             return QueryVerdict::Malformed;
@@ -248,11 +269,17 @@ impl<R: Rng> ResponseBuilder<R> {
         let name = buffer.get(..question.name.len()).unwrap_or_default();
 
         if ends_with(name, REVERSE) || ends_with(name, REVERSE_IPV6) {
-            return self.answer_reverse(&query, question, name, zone, client.querier, out);
+            return self.answer_reverse(query, question, name, zone, client.querier, out);
         }
         match self.find(name, zone, outside, client.querier) {
-            AnswerSource::Zone => return self.answer_local_name(&query, question, client, out),
-            AnswerSource::Nobody => return put_no_exit(&query, out),
+            // NXDOMAIN would deny the names below this one too (RFC 8020).
+            AnswerSource::Zone
+                if self.chosen.is_empty() && zone.has_names_below(name, &self.local.domain) =>
+            {
+                return put_no_data(query, out);
+            }
+            AnswerSource::Zone => return self.answer_local_name(query, question, client, out),
+            AnswerSource::Nobody => return put_no_exit(query, out),
             AnswerSource::Undecided => return QueryVerdict::Delay,
             AnswerSource::OtherServer => {}
         }
@@ -348,7 +375,9 @@ impl<R: Rng> ResponseBuilder<R> {
         };
         self.choose(client, has_type);
 
-        let room = client.limit(query).saturating_sub(out.len());
+        let room = client
+            .limit(query)
+            .saturating_sub(out.len() + query.opt_length());
         let fit = (room / (RECORD_HEAD + length))
             .max(1)
             .min(self.chosen.len());
@@ -393,13 +422,15 @@ impl<R: Rng> ResponseBuilder<R> {
         querier: DnsClient,
         out: &mut Vec<u8>,
     ) -> QueryVerdict {
-        let address = if query.header.counts[0] == 1 && question.kind == wire::PTR {
-            address(name)
-        } else {
-            None
-        };
-        let Some(address) = address else {
-            return put_nxdomain(query, question, out);
+        // The LAN may have records anywhere in these domains, so only whole addresses are ours.
+        let address = match reverse_zone(name) {
+            _ if query.header.counts[0] != 1 => return put_nxdomain(query, question, out),
+            Some(single) if single.prefix() == IpNetwork::from(single.ip()).prefix() => single.ip(),
+            _ if !zone.has_exit(querier) => return put_no_exit(query, out),
+            below => {
+                self.reverse_zone = below;
+                return QueryVerdict::Forward;
+            }
         };
 
         let hostname = match zone.name_of(address, querier, &self.local.domain) {
@@ -408,6 +439,10 @@ impl<R: Rng> ResponseBuilder<R> {
             Err(LookupOutcome::NoExit) => return put_no_exit(query, out),
             Err(_) => return QueryVerdict::Forward,
         };
+
+        if question.kind != wire::PTR {
+            return put_no_data(query, out);
+        }
 
         put_head(out, query.header, Some(question), rcode::OK);
         put_record(out, wire::PTR, self.local.ttl, &hostname);
@@ -421,6 +456,13 @@ impl<R: Rng> ResponseBuilder<R> {
 fn put_no_exit(query: &Query<'_>, out: &mut Vec<u8>) -> QueryVerdict {
     put_head(out, query.header, query.question, rcode::SERVFAIL);
     QueryVerdict::Refused
+}
+
+/// Writes the response that a name exists, but has no records of the requested type.
+fn put_no_data(query: &Query<'_>, out: &mut Vec<u8>) -> QueryVerdict {
+    put_head(out, query.header, query.question, rcode::OK);
+    finish_header(out, wire::AA, 0);
+    QueryVerdict::Local
 }
 
 fn put_nxdomain(query: &Query<'_>, question: Question<'_>, out: &mut Vec<u8>) -> QueryVerdict {
@@ -438,6 +480,7 @@ pub(crate) fn put_error(request: &[u8], code: u16, out: &mut Vec<u8>) {
     out.clear();
     if let Ok(query) = Query::read(request) {
         put_head(out, query.header, query.question, code);
+        query.put_opt(out);
     }
 }
 
@@ -451,49 +494,30 @@ fn ends_with(name: &[u8], domain: &[u8]) -> bool {
         && wire::labels(name).is_some_and(|mut starts| starts.any(|at| at == start))
 }
 
-/// Parses the address from a name below `in-addr.arpa` or `ip6.arpa`.
-fn address(name: &[u8]) -> Option<IpAddr> {
-    match name.strip_suffix(REVERSE_IPV6) {
-        Some(digits) => ipv6_address(digits).map(IpAddr::V6),
-        None => ipv4_address(name).map(IpAddr::V4),
-    }
-}
+/// Returns the addresses that a name in `in-addr.arpa` or `ip6.arpa` stands for. Its labels are the
+/// first bytes or hexadecimal digits of an address, in reverse order.
+fn reverse_zone(name: &[u8]) -> Option<IpNetwork> {
+    let (labels, radix, bits, width) = match name.strip_suffix(REVERSE_IPV6) {
+        Some(labels) => (labels, 16, 4, Ipv6Addr::BITS),
+        None => (name.strip_suffix(REVERSE)?, 10, 8, Ipv4Addr::BITS),
+    };
 
-/// Parses 32 labels of one hexadecimal digit each, the last digit of the address first.
-fn ipv6_address(labels: &[u8]) -> Option<Ipv6Addr> {
-    let (labels, rest) = labels.as_chunks::<2>();
-    if labels.len() != 32 || !rest.is_empty() {
-        return None;
-    }
-
-    let mut address = 0;
-    for [length, digit] in labels.iter().rev() {
-        if *length != 1 {
+    let (mut address, mut length) = (0_u128, 0);
+    for label in wire::text(labels).rsplit_terminator('.') {
+        let value = u8::from_str_radix(label, radix).ok()?;
+        let is_canonical = label == "0" || !label.starts_with('0');
+        length += bits;
+        if !is_canonical || u32::from(value) >> bits != 0 || length > width {
             return None;
         }
-        let digit = char::from(*digit).to_digit(16)?;
-        address = (address << 4) | u128::from(digit);
+        address |= u128::from(value) << (width - length);
     }
 
-    Some(address.into())
-}
-
-fn ipv4_address(name: &[u8]) -> Option<Ipv4Addr> {
-    let mut octets = [0; 4];
-    let mut rest = name.strip_suffix(REVERSE)?;
-
-    for octet in octets.iter_mut().rev() {
-        let (length, tail) = rest.split_first()?;
-        let (digits, tail) = tail.split_at_checked(usize::from(*length))?;
-        let leading_zero = digits.len() > 1 && digits.starts_with(b"0");
-        if leading_zero || !digits.iter().all(u8::is_ascii_digit) {
-            return None;
-        }
-        *octet = std::str::from_utf8(digits).ok()?.parse().ok()?;
-        rest = tail;
-    }
-
-    rest.is_empty().then(|| octets.into())
+    let address = match width {
+        Ipv4Addr::BITS => IpAddr::V4(u32::try_from(address).ok()?.into()),
+        _ => IpAddr::V6(address.into()),
+    };
+    IpNetwork::new(address, length.try_into().ok()?).ok()
 }
 
 /// Writes the header of a response without records, and the question.

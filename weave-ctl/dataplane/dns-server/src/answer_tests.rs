@@ -152,8 +152,8 @@ fn ipv6_addresses_of_names() {
             Some((R::NoError, "Six.weave.local.")),
         ),
         (&reverse("6.0.0.0."), T::PTR, None),
-        (&reverse("5.0.0."), T::PTR, Some((R::NXDomain, ""))),
-        ("ip6.arpa.", T::PTR, Some((R::NXDomain, ""))),
+        (&reverse("5.0.0."), T::PTR, None),
+        ("ip6.arpa.", T::PTR, None),
     ] {
         let expected = expected.map(|(code, text)| (code, text.to_owned()));
         assert_eq!(resolve(name, kind), expected, "{name} {kind}");
@@ -177,7 +177,7 @@ fn unknown_names_are_forwarded_beside_docker() {
         ("example.com.", QueryVerdict::Forward),
         (".", QueryVerdict::Forward),
         (&longest, QueryVerdict::Forward),
-        ("7.0.32.10.in-addr.arpa.", QueryVerdict::Missing),
+        ("7.0.32.10.in-addr.arpa.", QueryVerdict::Local),
     ] {
         let request = query(name, RecordType::A).to_vec().unwrap();
         let found = builder.answer(
@@ -395,14 +395,8 @@ fn names_and_types() {
             R::NXDomain,
             0,
         ),
-        (
-            "sub.weave.local.",
-            T::A,
-            QueryVerdict::Missing,
-            R::NXDomain,
-            0,
-        ),
-        ("weave.local.", T::A, QueryVerdict::Missing, R::NXDomain, 0),
+        ("sub.weave.local.", T::A, QueryVerdict::Local, R::NoError, 0),
+        ("weave.local.", T::A, QueryVerdict::Local, R::NoError, 0),
         ("eight.", T::A, QueryVerdict::Missing, R::NXDomain, 0),
         (
             "7.0.32.10.in-addr.arpa.",
@@ -421,36 +415,8 @@ fn names_and_types() {
         (
             "7.0.32.10.in-addr.arpa.",
             T::A,
-            QueryVerdict::Missing,
-            R::NXDomain,
-            0,
-        ),
-        (
-            "32.10.in-addr.arpa.",
-            T::PTR,
-            QueryVerdict::Missing,
-            R::NXDomain,
-            0,
-        ),
-        (
-            "07.0.32.10.in-addr.arpa.",
-            T::PTR,
-            QueryVerdict::Missing,
-            R::NXDomain,
-            0,
-        ),
-        (
-            "256.0.32.10.in-addr.arpa.",
-            T::PTR,
-            QueryVerdict::Missing,
-            R::NXDomain,
-            0,
-        ),
-        (
-            "in-addr.arpa.",
-            T::PTR,
-            QueryVerdict::Missing,
-            R::NXDomain,
+            QueryVerdict::Local,
+            R::NoError,
             0,
         ),
     ] {
@@ -506,6 +472,35 @@ fn a_reverse_answer_has_the_name_as_registered() {
 }
 
 #[test]
+fn every_response_to_a_query_with_edns_has_an_opt_record() {
+    for name in [
+        "seven.weave.local.",
+        "eight.weave.local.",
+        "7.0.32.10.in-addr.arpa.",
+    ] {
+        for (version, is_known) in [(0, true), (1, false)] {
+            let mut asked = query(name, RecordType::PTR);
+            let mut edns = Edns::new();
+            edns.set_version(version).set_dnssec_ok(true);
+            asked.set_edns(edns);
+
+            let mut failure = Vec::new();
+            put_servfail(&asked.to_vec().unwrap(), &mut failure);
+            assert!(Message::from_vec(&failure).unwrap().edns.is_some());
+
+            let (_, message) = respond_to(&asked, UDP);
+            let opt = message.edns.as_ref().unwrap();
+            assert_eq!((opt.version(), opt.flags().dnssec_ok), (0, true), "{name}");
+            assert_eq!(
+                u16::from(message.metadata.response_code) != 16,
+                is_known,
+                "{name}"
+            );
+        }
+    }
+}
+
+#[test]
 fn other_names_are_forwarded() {
     for (name, kind) in [
         ("example.com.", RecordType::A),
@@ -513,6 +508,12 @@ fn other_names_are_forwarded() {
         ("weave.local.example.com.", RecordType::A),
         (".", RecordType::NS),
         ("9.0.32.10.in-addr.arpa.", RecordType::PTR),
+        ("9.0.32.10.in-addr.arpa.", RecordType::TXT),
+        ("32.10.in-addr.arpa.", RecordType::SOA),
+        ("07.0.32.10.in-addr.arpa.", RecordType::PTR),
+        ("256.0.32.10.in-addr.arpa.", RecordType::PTR),
+        ("1.7.0.32.10.in-addr.arpa.", RecordType::PTR),
+        ("b._dns-sd._udp.0.2.0.192.in-addr.arpa.", RecordType::PTR),
     ] {
         let mut out = vec![1];
         let request = query(name, kind).to_vec().unwrap();
@@ -569,7 +570,7 @@ fn responses_fit_the_clients_limit() {
         );
         let message = Message::from_vec(&out).unwrap();
 
-        let whole = 12 + 22 + 50 * 16;
+        let whole = 12 + 22 + 50 * 16 + size.map_or(0, |_| 11);
         assert!(out.len() <= limit, "{size:?} {transport:?}");
         assert_eq!(
             message.metadata.truncation,

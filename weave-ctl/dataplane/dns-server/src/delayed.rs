@@ -15,7 +15,7 @@ use super::client_networks::QueryArrival;
 use super::clients::{QueryAdmission, RestrictedClient};
 use super::server::DnsServerState;
 use super::tcp::resolve_upstream;
-use crate::wire::rcode;
+use crate::wire::{DnsResponse, RCODE, rcode};
 
 /// Maximum number of waiting UDP queries of one server. Further ones are dropped, and their clients
 /// repeat them.
@@ -187,6 +187,15 @@ impl WaitingQuery<'_> {
                     resolve_upstream(shared, upstream, querier, self.request.clone()).await;
             }
             _ => {}
+        }
+
+        // Other servers don't know our addresses, and NXDOMAIN would deny their names (RFC 8020).
+        if let Some(below) = self.builder.reverse_zone
+            && DnsResponse::read(&self.response)
+                .is_some_and(|response| response.flags & RCODE == rcode::NXDOMAIN)
+            && shared.zone.read().has_address_in(below)
+        {
+            put_error(&self.request.message, rcode::OK, &mut self.response);
         }
 
         Attempt::Finished

@@ -118,6 +118,7 @@ impl DnsEgress {
             header,
             question: Some(question),
             udp_size,
+            ..
         }) = query
         else {
             return Err(Vec::new());

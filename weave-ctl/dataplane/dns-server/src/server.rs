@@ -280,7 +280,8 @@ impl DnsServerState {
             QueryAdmission::Unrestricted => {
                 match builder.answer(request, zone, &self.outside, client, out) {
                     QueryVerdict::Forward
-                        if self.is_docker(self.upstream(builder.bypasses_docker)) =>
+                        if builder.reverse_zone.is_some()
+                            || self.is_docker(self.upstream(builder.bypasses_docker)) =>
                     {
                         QueryVerdict::Delay
                     }

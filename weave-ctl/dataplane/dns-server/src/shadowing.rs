@@ -13,11 +13,13 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
+use weave_api_types::Notice;
 use weave_names::containers::DnsClient;
 use weave_names::resolve::WantedName;
 use weave_names::search::{OutsideName, SearchList};
 use weave_names::zone::{self, Zone, ZoneAnswer};
 use weave_policy::domains::NameRules;
+use weave_process::problems;
 
 use crate::upstream::{Upstream, lock};
 use crate::wire::{self, DnsResponse, Transport, rcode};
@@ -248,6 +250,9 @@ impl OutsideNames {
         let mut known = lock(&self.known);
         let earlier = known.get(&name).map(|known| known.exists);
         let exists = found.or(earlier).unwrap_or(name.is_presumed);
+        if exists {
+            problems::set_passing_notice(&name.name, Notice::NameWithheld(name.name.clone()));
+        }
         if exists && earlier != Some(true) {
             tracing::warn!(
                 outside_name = name.name,
@@ -275,9 +280,8 @@ fn ends_in_compose_network(name: &str) -> bool {
         .is_some_and(|(_, label)| label.contains('_'))
 }
 
-/// Returns whether a name has addresses of its own; `None` if no server answers. A match with a
-/// wildcard record in a search domain does not count, or it would override every name in the
-/// cluster.
+/// Returns whether a name has addresses of its own; `None` if no server answers. An answer proves
+/// nothing if a made-up name beside it gets one too. It would override every name in the cluster.
 async fn exists(name: &OutsideName, upstream: &Upstream) -> Option<bool> {
     if name.is_reserved() {
         return Some(true);
@@ -288,13 +292,14 @@ async fn exists(name: &OutsideName, upstream: &Upstream) -> Option<bool> {
         return Some(false);
     }
 
-    let Some(domain) = &name.search_domain else {
+    let Some(domain) = name.wildcard_domain() else {
         return Some(true);
     };
 
     let unused = format!("weave-{:08x}.{domain}", rand::random::<u32>());
-    let of_wildcard = addresses(&unused, upstream).await.unwrap_or_default();
-    Some(own.is_disjoint(&of_wildcard))
+    // Some servers fail unknown names instead of denying them, which shows no wildcard either.
+    let of_wildcard = addresses(&unused, upstream).await;
+    Some(of_wildcard.is_none_or(|addresses| addresses.is_empty()))
 }
 
 /// Returns the IPv4 addresses of a name, or else its IPv6 addresses.

@@ -26,6 +26,13 @@ const SRV: u16 = 33;
 pub(crate) const PTR: u16 = 12;
 /// Record type OPT (EDNS), which extends the header.
 pub(crate) const OPT: u16 = 41;
+/// Length of an OPT record without options, in bytes.
+const OPT_LENGTH: usize = 11;
+// Parts of an OPT record's TTL: the mask of the version, the flag that a response copies, and the
+// extended code for an unknown version.
+const EDNS_VERSION: u32 = 0x00ff_0000;
+const DNSSEC_OK: u32 = 0x8000;
+const BADVERS: u32 = 0x0100_0000;
 /// Class IN.
 pub(crate) const IN: u16 = 1;
 
@@ -228,6 +235,8 @@ pub(crate) struct Query<'a> {
     /// Maximum size of a UDP response that the client accepts according to its OPT record, in
     /// bytes.
     pub(crate) udp_size: Option<u16>,
+    /// Field TTL of that record, which has the version of EDNS and its flags.
+    pub(crate) edns_flags: u32,
 }
 
 impl<'a> Query<'a> {
@@ -248,11 +257,15 @@ impl<'a> Query<'a> {
             reader.skip_question()?;
         }
 
-        let mut udp_size = None;
+        let (mut udp_size, mut edns_flags) = (None, 0);
         for _ in 0..records.iter().map(|count| u32::from(*count)).sum() {
             let record = reader.record()?;
             if record.kind == OPT {
-                udp_size = Some(record.class);
+                // A second OPT record makes the query malformed (RFC 6891, 6.1.1).
+                if udp_size.replace(record.class).is_some() {
+                    return None;
+                }
+                edns_flags = record.ttl;
             }
         }
 
@@ -260,7 +273,32 @@ impl<'a> Query<'a> {
             header,
             question,
             udp_size,
+            edns_flags,
         })
+    }
+
+    /// Returns whether the query uses a later version of EDNS than 0, the only one there is.
+    pub(crate) fn has_unknown_edns(&self) -> bool {
+        self.edns_flags & EDNS_VERSION != 0
+    }
+
+    /// Returns the length of what [`Self::put_opt`] adds, in bytes.
+    pub(crate) fn opt_length(&self) -> usize {
+        self.udp_size.map_or(0, |_| OPT_LENGTH)
+    }
+
+    /// Ends the response `out` with an OPT record, if this query has one (RFC 6891, 7).
+    pub(crate) fn put_opt(&self, out: &mut Vec<u8>) {
+        let (Some(_), Some(additional)) = (self.udp_size, out.get_mut(HEADER - 1)) else {
+            return;
+        };
+        *additional += 1;
+
+        let code = if self.has_unknown_edns() { BADVERS } else { 0 };
+        out.push(0);
+        out.extend([OPT, COMMON_UDP_SIZE].map(u16::to_be_bytes).as_flattened());
+        out.extend((code | (self.edns_flags & DNSSEC_OK)).to_be_bytes());
+        out.extend([0, 0]);
     }
 }
 

@@ -46,6 +46,7 @@ pub(crate) async fn follow_networks(host: Arc<SharedHost>) {
     let mut is_pending = false;
     while changes.changed().await.is_ok() {
         is_pending |= host.exposure.update_named().await;
+        is_pending |= host.exposure.follow_host_keys();
         if is_pending && let Err(error) = host.exposure.apply_and_save().await {
             tracing::warn!(%error, "cannot update the firewall rules between this host and named networks");
             tokio::time::sleep(RETRY).await;
@@ -79,6 +80,8 @@ pub(crate) struct Exposure {
     allowed: watch::Sender<AddressUse>,
     /// Exposed addresses, without the IPv6 addresses that are derived from the IPv4 ones.
     list: Mutex<Vec<ExposedAddress>>,
+    /// Whether `weave expose` routes for other machines without being asked to, as in Weave Net.
+    always_routes: AtomicBool,
     /// Copy of `list` for readers that must not wait for the firewall.
     published: watch::Sender<Vec<ExposedAddress>>,
     /// Address ranges of this host for which traffic from outside is not masqueraded
@@ -149,6 +152,7 @@ impl Exposure {
             ipv6: config.ipv6,
             allowed: watch::Sender::new(AddressUse::Unlimited),
             list: Mutex::new(list.clone()),
+            always_routes: AtomicBool::new(config.is_kubernetes || !config.has_host_key),
             published: watch::Sender::new(list.clone()),
             local: Mutex::default(),
             secondary: Mutex::new(secondary_devices(&links, &config.options.docker_bridge)),
@@ -176,10 +180,27 @@ impl Exposure {
         Ok(exposure)
     }
 
+    /// Returns saved entries as they take effect.
+    fn effective(&self, list: &[ExposedAddress]) -> Vec<ExposedAddress> {
+        let mut list = list.to_vec();
+        for exposed in &mut list {
+            exposed.is_routed |= self.always_routes.load(Ordering::Relaxed);
+        }
+        list
+    }
+
+    /// Stops routing by default once a running cluster has moved to host keys. Returns whether that
+    /// has just happened.
+    fn follow_host_keys(&self) -> bool {
+        !self.bridges.is_kubernetes
+            && self.node.networks().has_host_keys()
+            && self.always_routes.swap(false, Ordering::Relaxed)
+    }
+
     /// Returns the entries, of both IP families, whose addresses the bridge should have.
     async fn wanted(&self, list: &[ExposedAddress]) -> Vec<ExposedAddress> {
         let rules = self.rules.lock().await;
-        let mut all = expose::complete(list, self.ipv6);
+        let mut all = expose::complete(&self.effective(list), self.ipv6);
         all.retain(|exposed| may_exist(exposed, rules.as_deref().unwrap_or_default()));
         all
     }
@@ -276,8 +297,7 @@ impl Exposure {
 
     /// Returns the addresses for the report.
     pub(crate) fn status(&self) -> Vec<HostAddress> {
-        self.published
-            .borrow()
+        self.effective(&self.published.borrow())
             .iter()
             .map(|exposed| HostAddress {
                 address: exposed.cidr.to_string(),
@@ -471,10 +491,13 @@ impl Exposure {
         let written = table.set(ns, Some(script)).await;
 
         let listed = match table.listed() {
-            Some(listed) => Some(listed.to_owned()),
+            Some(listed) => Ok(Some(listed.to_owned())),
             None => gateway::rules(ns).await,
         };
-        *self.rules.lock().await = listed;
+        // If `nft` cannot list the rules, keep what it has listed last.
+        if let Ok(listed) = listed {
+            *self.rules.lock().await = listed;
+        }
         written?;
 
         let installed = self.apply_marking(addresses).await;
@@ -618,7 +641,7 @@ impl Exposure {
     }
 
     async fn apply(&self, list: &[ExposedAddress]) -> Result<(), NetError> {
-        let addresses = expose::complete(list, self.ipv6);
+        let addresses = expose::complete(&self.effective(list), self.ipv6);
         let applied = self.apply_rules(&addresses).await;
         let has_failed = !matches!(applied, Ok(()) | Err(NetError::NoProgram(_)));
         self.has_failed.store(has_failed, Ordering::Relaxed);

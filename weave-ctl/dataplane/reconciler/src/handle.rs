@@ -262,10 +262,8 @@ impl HostHandle {
         &self,
         cidrs: &[IpNetwork],
         purpose: Use,
-        mut forwarding: Forwarding,
+        forwarding: Forwarding,
     ) -> Result<(), RequestError> {
-        forwarding.is_routed |= self.config().always_routes();
-
         // Check only new addresses. Every container asks for its gateway again, and that must not
         // cost a whole report.
         let present = self.addresses(Use::Service);

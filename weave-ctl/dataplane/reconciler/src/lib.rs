@@ -88,12 +88,6 @@ pub struct Config {
 }
 
 impl Config {
-    /// Returns whether an exposed subnet is open to other machines without being asked to, as in
-    /// Weave Net.
-    fn always_routes(&self) -> bool {
-        self.is_kubernetes || !self.has_host_key
-    }
-
     /// Returns the UDP port on which this host receives VXLAN. Only the device for that port floods
     /// frames of unknown destination; otherwise they would be sent twice.
     fn vxlan_port(&self) -> u16 {

@@ -260,26 +260,34 @@ async fn tell(host: &SharedHost, change: PortChange) {
 /// Looks for attached containers, whose addresses may be missing from the saved state, and tells
 /// the node.
 pub(crate) async fn find_attached(host: Arc<SharedHost>) {
-    let found = async {
-        let (_, exposed) = bridge::exposed(&host.nl, &host.config.options.weave_bridge).await?;
-        let containers = ps::list_attached(&host.nl, &host.config.options.weave_bridge).await?;
-        let containers = containers
-            .into_iter()
-            .map(|container| (container.id.into(), container.cidrs));
-        Ok::<_, NetError>(
-            containers
-                .chain([(expose::OWNER.into(), exposed)])
-                .collect(),
-        )
-    };
-    let found = found.await;
+    /// Pause before a failed search is repeated.
+    const RETRY: Duration = Duration::from_secs(1);
 
-    if let Err(error) = &found {
-        tracing::warn!(%error, "cannot look for attached containers");
+    // The node allocates nothing meanwhile, because the addresses that it has no record of would
+    // count as free.
+    loop {
+        match attached_addresses(&host).await {
+            Ok(found) => return host.node.tell(NodeInput::Attached(found)).await,
+            Err(error) => {
+                tracing::warn!(%error, "cannot look for attached containers; trying again")
+            }
+        }
+        tokio::time::sleep(RETRY).await;
     }
-    host.node
-        .tell(NodeInput::Attached(found.unwrap_or_default()))
-        .await;
+}
+
+async fn attached_addresses(
+    host: &SharedHost,
+) -> Result<Vec<(weave_types::owner::OwnerId, Vec<weave_types::address::Cidr>)>, NetError> {
+    let (_, exposed) = bridge::exposed(&host.nl, &host.config.options.weave_bridge).await?;
+    let containers = ps::list_attached(&host.nl, &host.config.options.weave_bridge).await?;
+
+    let containers = containers
+        .into_iter()
+        .map(|container| (container.id.into(), container.cidrs));
+    Ok(containers
+        .chain([(expose::OWNER.into(), exposed)])
+        .collect())
 }
 
 const SOURCE_CHECK: ContainerFeature = ContainerFeature {

@@ -223,11 +223,11 @@ impl GuardedHost {
             None => Vec::new(),
         };
         let old = self.bridge.as_ref().and_then(ipv6::stored_range);
-        let rules = gateway::rules(self.nl.ns()).await.unwrap_or_default();
-        let mut exposed = expose::merge_exposed(saved, &on_bridge, old, &rules);
-        for address in &mut exposed {
-            address.is_routed |=
-                config.always_routes() && address.uses.contains(&gateway::Use::Expose);
+        let mut exposed = expose::merge_exposed(saved, &on_bridge, old, "");
+        if exposed.len() > saved.len() {
+            // Only the rules show what an address that is not saved was for.
+            let rules = gateway::rules(self.nl.ns()).await?.unwrap_or_default();
+            exposed = expose::merge_exposed(saved, &on_bridge, old, &rules);
         }
 
         // Change the containers' addresses now, because names are later registered for whatever

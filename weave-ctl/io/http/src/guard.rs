@@ -208,7 +208,7 @@ pub(crate) fn read_only(router: Router) -> Router {
 
         // Rendering a template can take unbounded time and memory, so readers only get JSON.
         if request.uri().path() == "/report" && !reply::wants_json(request.headers()) {
-            let text = "only the Unix socket takes a template: use 'weave report -f', or 'Accept: application/json'";
+            let text = "send 'Accept: application/json', or use 'weave report -f'; only the Unix socket takes a template";
             return reply::refusal(request.uri(), ErrorCode::Forbidden, text);
         }
 

@@ -9,11 +9,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use tokio::sync::{Mutex, MutexGuard, mpsc, oneshot, watch};
+use tokio::sync::{Mutex, MutexGuard, broadcast, mpsc, oneshot, watch};
 use weave_names::clock::ZoneClock;
 use weave_names::zone::SharedZone;
 use weave_node::names::ZoneUpdate;
 use weave_node::{NodeInput, NodeRequest, Reply, RequestError, RequestId};
+use weave_types::address::Range;
 use weave_types::name::PeerName;
 use weave_types::network::Networks;
 
@@ -47,6 +48,7 @@ pub struct NodeHandle {
     unicasts: Arc<Mutex<mpsc::Receiver<Unicast>>>,
     zone: WatchedZone,
     networks: watch::Sender<Arc<Networks>>,
+    shortages: broadcast::Sender<Range>,
 }
 
 /// Receiving end of the queue, with the clients that wait for an answer.
@@ -56,6 +58,7 @@ pub struct NodeInbox {
     unicasts: mpsc::Sender<Unicast>,
     zone: WatchedZone,
     networks: watch::Sender<Arc<Networks>>,
+    shortages: broadcast::Sender<Range>,
 }
 
 /// The DNS zone, together with a channel that notifies subscribers when the zone changes.
@@ -80,12 +83,14 @@ pub fn channel() -> (NodeHandle, NodeInbox) {
         changes: watch::Sender::default(),
     };
     let networks = watch::Sender::default();
+    let shortages = broadcast::Sender::new(CAPACITY);
     let (unicasts, unicast_receiver) = mpsc::channel(MAX_UNICASTS);
 
     let handle = NodeHandle {
         queue: sender,
         zone: zone.clone(),
         networks: networks.clone(),
+        shortages: shortages.clone(),
         unicasts: Arc::new(Mutex::new(unicast_receiver)),
         next_request: Arc::new(AtomicU64::new(1)),
     };
@@ -95,6 +100,7 @@ pub fn channel() -> (NodeHandle, NodeInbox) {
         unicasts,
         zone,
         networks,
+        shortages,
     };
 
     (handle, inbox)
@@ -126,6 +132,11 @@ impl NodeInbox {
     pub fn update_zone(&self, update: ZoneUpdate) {
         update.apply(&mut self.zone.answers.write());
         self.zone.changes.send_replace(());
+    }
+
+    /// Tells the subscribers of [`NodeHandle::shortages`], if there are any.
+    pub fn report_shortage(&self, range: Range) {
+        let _no_subscribers = self.shortages.send(range);
     }
 
     /// Replaces the table of named networks.
@@ -194,6 +205,12 @@ impl NodeHandle {
     #[must_use]
     pub fn network_changes(&self) -> watch::Receiver<Arc<Networks>> {
         self.networks.subscribe()
+    }
+
+    /// Returns a receiver of the ranges in which a request, on any host, finds no free address.
+    #[must_use]
+    pub fn shortages(&self) -> broadcast::Receiver<Range> {
+        self.shortages.subscribe()
     }
 
     /// Returns the queue of other peers' messages to the [unicast channel](weave_node::unicast),

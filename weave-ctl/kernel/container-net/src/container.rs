@@ -143,17 +143,36 @@ pub fn from_engine(display: &str, id: String, pid: u32) -> Result<Container, Con
     })
 }
 
+/// Returns whether the namespace with the identifier `netns:NAME` is gone.
+///
+/// # Errors
+/// If that cannot be told now.
+pub fn is_gone(id: &str) -> Result<bool, NetError> {
+    let name = id.strip_prefix("netns:").unwrap_or(id);
+    match open_netns(name) {
+        Ok(_) => Ok(false),
+        Err(NetError::NoNamespace { source, .. }) if !is_exhausted(source.raw_os_error()) => {
+            Ok(true)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+fn open_netns(name: &str) -> Result<Netns, NetError> {
+    if name.starts_with('/') {
+        Netns::open(Path::new(name))
+    } else {
+        Netns::named(name)
+    }
+}
+
 /// Returns whether an error number means that descriptors or memory have run out.
 fn is_exhausted(code: Option<i32>) -> bool {
     matches!(code, Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
 }
 
 fn from_netns(text: &str, name: &str) -> Result<Container, ContainerError> {
-    let ns = if name.starts_with('/') {
-        Netns::open(Path::new(name))?
-    } else {
-        Netns::named(name)?
-    };
+    let ns = open_netns(name)?;
 
     Ok(Container {
         id: netns_id_text(name),

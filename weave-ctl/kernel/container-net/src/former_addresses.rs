@@ -56,11 +56,16 @@ pub async fn add(ns: &Netns, port: &Link, addresses: &[IpAddr]) -> Result<(), Ne
     arp::announce(ns, &link, addresses.to_vec()).await
 }
 
-/// Removes all former addresses from the container behind a port.
+/// Removes the former addresses that `is_meant` selects from the container behind a port.
 ///
 /// # Errors
 /// If the container has ended, or the kernel refuses.
-pub async fn remove_all(nl: &Netlink, ns: &Netns, port: &Link) -> Result<(), NetError> {
+pub async fn remove(
+    nl: &Netlink,
+    ns: &Netns,
+    port: &Link,
+    is_meant: impl Fn(IpAddr) -> bool,
+) -> Result<(), NetError> {
     let (Some(mut identity), Some(index)) = (port.identity(), port.peer) else {
         return Ok(());
     };
@@ -70,7 +75,7 @@ pub async fn remove_all(nl: &Netlink, ns: &Netns, port: &Link) -> Result<(), Net
         .routes(Ipv4Addr::UNSPECIFIED.into(), libc::RT_TABLE_LOCAL)
         .await?;
     let mut former: Vec<IpAddr> = routes.iter().filter_map(former_address).collect();
-    former.retain(|address| identity.has(*address));
+    former.retain(|address| identity.has(*address) && is_meant(*address));
 
     if former.is_empty() {
         return Ok(());

@@ -7,13 +7,13 @@
 mod finder;
 
 use std::collections::{BTreeMap, HashMap};
-use std::fs;
 use std::path::PathBuf;
+use std::{fs, io};
 
 pub use self::finder::NamespaceFinder;
 use crate::container::{Container, anonymous_id, resolve};
 use weave_netlink::netns::{NAME_DIRS, NetnsId, live_thread, path_of_pid};
-use weave_netlink::{Netlink, Netns};
+use weave_netlink::{NetError, Netlink, Netns};
 
 /// A network namespace that has a name or a process. It is not kept open, because a host may have
 /// more namespaces than weave may open files, and an open namespace would outlive its container.
@@ -56,9 +56,11 @@ impl FoundNamespace {
     }
 }
 
-fn list() -> Vec<FoundNamespace> {
-    let names = named().map(|(name, path)| (path, Some(name), None));
-    let processes = pids()
+fn list() -> io::Result<Vec<FoundNamespace>> {
+    let names = named()?
+        .into_iter()
+        .map(|(name, path)| (path, Some(name), None));
+    let processes = pids()?
         .into_iter()
         .map(|pid| (path_of_pid(pid).into(), None, Some(pid)));
 
@@ -82,29 +84,46 @@ fn list() -> Vec<FoundNamespace> {
         }
     }
 
-    all.into_values().collect()
+    Ok(all.into_values().collect())
 }
 
 /// Returns the name and path of each named namespace.
-fn named() -> impl Iterator<Item = (String, PathBuf)> {
-    let entries = NAME_DIRS.iter().flat_map(fs::read_dir).flatten().flatten();
-    entries.filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry.path())))
+fn named() -> io::Result<Vec<(String, PathBuf)>> {
+    let mut all = Vec::new();
+    for directory in NAME_DIRS {
+        let entries = match fs::read_dir(directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            entries => entries?,
+        };
+        for entry in entries {
+            let entry = entry?;
+            all.extend(
+                entry
+                    .file_name()
+                    .into_string()
+                    .map(|name| (name, entry.path())),
+            );
+        }
+    }
+    Ok(all)
 }
 
 /// Returns the name of a namespace from `ip netns add`.
 pub(super) fn name_of(id: NetnsId) -> Option<String> {
-    let found =
-        named().find(|(_, path)| fs::metadata(path).is_ok_and(|file| NetnsId::of(&file) == id));
+    let found = named()
+        .ok()?
+        .into_iter()
+        .find(|(_, path)| fs::metadata(path).is_ok_and(|file| NetnsId::of(&file) == id));
     found.map(|(name, _)| name)
 }
 
-fn pids() -> Vec<u32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let mut pids: Vec<u32> = entries
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .collect();
+fn pids() -> io::Result<Vec<u32>> {
+    let mut pids: Vec<u32> = Vec::new();
+    for entry in fs::read_dir("/proc")? {
+        pids.extend(entry?.file_name().to_string_lossy().parse::<u32>());
+    }
     pids.sort_unstable();
-    pids
+    Ok(pids)
 }
 
 fn runtime_id(pid: &str) -> Option<String> {
@@ -129,19 +148,32 @@ fn id_in_cgroup(text: &str) -> Option<String> {
 }
 
 /// Returns all namespaces that have a name or a process. Reads all of `/proc`.
-pub async fn all() -> Vec<FoundNamespace> {
-    tokio::task::spawn_blocking(list).await.unwrap_or_default()
+///
+/// # Errors
+/// If they cannot be listed.
+pub async fn all() -> Result<Vec<FoundNamespace>, NetError> {
+    let listed = tokio::task::spawn_blocking(list)
+        .await
+        .map_err(io::Error::other)
+        .flatten();
+    listed.map_err(|source| NetError::Kernel {
+        action: "list the network namespaces".to_owned(),
+        source,
+    })
 }
 
 /// Returns the namespaces of the processes of the container with this full ID. Reads all of
 /// `/proc`.
-pub async fn of_container(id: &str) -> Vec<Netns> {
-    let mut found = all().await;
+///
+/// # Errors
+/// As [`all`].
+pub async fn of_container(id: &str) -> Result<Vec<Netns>, NetError> {
+    let mut found = all().await?;
     found.retain(|namespace| namespace.runtime_id.as_deref() == Some(id));
-    found
+    Ok(found
         .iter()
         .filter_map(|namespace| Some(namespace.open()?.ns))
-        .collect()
+        .collect())
 }
 
 /// The containers of a host, indexed by the ID that the host's namespace has assigned to their
@@ -152,14 +184,17 @@ pub struct ByNsid<'a> {
 }
 
 /// Lists the containers of the host of `nl`. Reads all of `/proc`.
-pub async fn by_nsid(nl: &Netlink) -> ByNsid<'_> {
+///
+/// # Errors
+/// As [`all`].
+pub async fn by_nsid(nl: &Netlink) -> Result<ByNsid<'_>, NetError> {
     let mut known = HashMap::new();
-    for found in all().await {
+    for found in all().await? {
         if let Some((nsid, _)) = open_with_nsid(nl, &found).await {
             known.insert(nsid, found);
         }
     }
-    ByNsid { nl, known }
+    Ok(ByNsid { nl, known })
 }
 
 async fn open_with_nsid(nl: &Netlink, found: &FoundNamespace) -> Option<(i32, Container)> {
@@ -214,6 +249,7 @@ mod tests {
         let holder = Sleeper::in_ns(&ns).await;
 
         let found = list()
+            .unwrap()
             .into_iter()
             .find(|f| f.id == ns.id())
             .unwrap()

@@ -139,7 +139,7 @@ pub async fn list_attached(nl: &Netlink, bridge: &str) -> Result<Vec<AttachedCon
         return Ok(Vec::new());
     }
 
-    let known = namespaces::by_nsid(nl).await;
+    let known = namespaces::by_nsid(nl).await?;
     let mut all = Vec::new();
     for GuestPort {
         nsid,
@@ -196,7 +196,7 @@ pub async fn set_guest_mtu(nl: &Netlink, bridge: &str, mtu: u32) -> Result<usize
         return Ok(0);
     }
 
-    let known = namespaces::by_nsid(nl).await;
+    let known = namespaces::by_nsid(nl).await?;
     let mut old_mtus = Vec::new();
     let mut errors = Vec::new();
     for GuestPort { nsid, peer, .. } in ports {

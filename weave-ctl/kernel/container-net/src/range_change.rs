@@ -42,7 +42,7 @@ impl RangeChange {
             }
         }
 
-        let known = namespaces::by_nsid(nl).await;
+        let known = namespaces::by_nsid(nl).await?;
         for port in nl.links().await? {
             if port.is_pair()
                 && is_port(&port.name)

@@ -38,7 +38,7 @@ pub async fn ensure(
     server: SocketAddr,
     protocol: Protocol,
 ) -> Result<bool, NetError> {
-    let owner = namespaces::by_nsid(nl).await.open(port.peer_nsid).await;
+    let owner = namespaces::by_nsid(nl).await?.open(port.peer_nsid).await;
     let Some((owner, index)) = owner.zip(port.peer) else {
         return Ok(false);
     };
@@ -137,7 +137,7 @@ fn rule(family: AddressFamily) -> RuleMessage {
 /// Removes the routing rules from all attached containers. Their routes are left in place: nothing
 /// uses them any more, and they disappear with the interface.
 pub(super) async fn clear(nl: &Netlink) -> Result<(), NetError> {
-    let known = namespaces::by_nsid(nl).await;
+    let known = namespaces::by_nsid(nl).await?;
     let links = nl.links().await?;
 
     for port in links.iter().filter(|link| bridge::is_port(&link.name)) {
@@ -164,7 +164,7 @@ pub(super) async fn clear(nl: &Netlink) -> Result<(), NetError> {
 /// # Errors
 /// Fails if the NAT rules cannot be removed, or the containers cannot be listed or entered.
 pub async fn clear_services(nl: &Netlink) -> Result<(), NetError> {
-    if rules::TABLES.list(nl.ns()).await.is_none() {
+    if matches!(rules::TABLES.list(nl.ns()).await, Ok(None)) {
         return Ok(());
     }
 

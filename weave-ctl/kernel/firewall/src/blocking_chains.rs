@@ -122,7 +122,7 @@ impl ForwardedNetworks {
 
         // Listing the rules takes two runs of `nft`, so skip it if the bridge has no address.
         if !addresses.is_empty() {
-            let rules = gateway::rules(nl.ns()).await.unwrap_or_default();
+            let rules = gateway::rules(nl.ns()).await?.unwrap_or_default();
             let routed = addresses
                 .into_iter()
                 .filter(|address| {

@@ -77,7 +77,7 @@ pub struct ExposedAddress {
     /// address of this host.
     pub masquerade: bool,
     /// Whether [`Use::Expose`] opens the subnet to other machines and networks, and not only to this
-    /// host.
+    /// host. It is saved only if the user has asked for that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_routed: bool,
     /// Purposes for which the address is needed.

@@ -136,7 +136,10 @@ impl GatewayBridges {
 }
 
 /// Returns the tables in the format of `nft list`, if they exist.
-pub async fn rules(ns: &Netns) -> Option<String> {
+///
+/// # Errors
+/// If they may exist, and `nft` fails.
+pub async fn rules(ns: &Netns) -> Result<Option<String>, NetError> {
     TABLES.list(ns).await
 }
 

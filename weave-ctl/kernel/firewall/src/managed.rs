@@ -33,19 +33,20 @@ impl NftTables {
         self
     }
 
-    /// Returns the rules in the format of `nft list`; `None` if no table exists, or `nft` fails.
-    pub async fn list(self, ns: &Netns) -> Option<String> {
+    /// Returns the rules in the format of `nft list`; `None` if no table exists.
+    ///
+    /// # Errors
+    /// If a table may exist, and `nft` fails.
+    pub async fn list(self, ns: &Netns) -> Result<Option<String>, NetError> {
         let mut all = String::new();
         for &(family, name) in self.names {
             if !nft::lacks_table(ns, family, name).await {
                 let args = ["--stateless", "list", "table", family, name];
-                let listed = nft::run_program(ns, "nft", &args, String::new())
-                    .await
-                    .ok()?;
+                let listed = nft::run_program(ns, "nft", &args, String::new()).await?;
                 all += &(self.without_state)(&listed);
             }
         }
-        (!all.is_empty()).then_some(all)
+        Ok((!all.is_empty()).then_some(all))
     }
 
     /// Deletes the tables, whether or not they exist.
@@ -94,8 +95,10 @@ impl ManagedTable {
     /// Adopts the tables that an earlier daemon left, and assumes that they are correct until the
     /// next [`Self::set`]. Returns whether any exist.
     pub async fn adopt(&mut self, ns: &Netns) -> bool {
-        if let Some(listed) = self.tables.list(ns).await {
-            self.state = ManagedTableState::Installed(Some(listed));
+        match self.tables.list(ns).await {
+            Ok(None) => {}
+            // Tables that cannot be listed exist all the same.
+            listed => self.state = ManagedTableState::Installed(listed.ok().flatten()),
         }
         self.is_installed()
     }
@@ -120,7 +123,7 @@ impl ManagedTable {
         self.script.clone_from(&script);
         if let Some(script) = script {
             nft::run_script(ns, script).await?;
-            self.state = ManagedTableState::Installed(self.tables.list(ns).await);
+            self.state = ManagedTableState::Installed(self.tables.list(ns).await.ok().flatten());
         } else {
             self.tables.remove(ns).await?;
             self.state = ManagedTableState::Absent;
@@ -135,7 +138,7 @@ impl ManagedTable {
         let ManagedTableState::Installed(listed) = &self.state else {
             return false;
         };
-        if listed.is_some() && self.tables.list(ns).await == *listed {
+        if listed.is_some() && self.tables.list(ns).await.is_ok_and(|now| now == *listed) {
             return false;
         }
 
@@ -207,7 +210,7 @@ mod tests {
 
         let mut next = ManagedTable::new(TABLES);
         assert!(next.adopt(ns).await && next.set(ns, None).await.unwrap());
-        assert_eq!(TABLES.list(ns).await, None);
+        assert_eq!(TABLES.list(ns).await.unwrap(), None);
 
         // This script leaves no table to list, as if a flush had directly followed the
         // installation.

@@ -697,7 +697,7 @@ mod tests {
         nft::run_script(nl.ns(), script(&nl, &links, &ports).await)
             .await
             .unwrap();
-        let shown = TABLES.list(nl.ns()).await.unwrap();
+        let shown = TABLES.list(nl.ns()).await.unwrap().unwrap();
         assert!(
             ports.encrypted.is_none() || shown.contains("6784, 7001 } jump from_host"),
             "{shown}"

@@ -43,12 +43,12 @@ pub struct WeaveNetInstallation<'a> {
     pub is_kubernetes: bool,
 }
 
-/// Lists all tables. A missing program, or a kernel without the back end, means that there are
-/// none.
-pub(super) async fn list(ns: &Netns, program: &'static str) -> String {
-    run_program(ns, program, &[], String::new())
-        .await
-        .unwrap_or_default()
+/// Lists all tables. A missing program means that there are none.
+pub(super) async fn list(ns: &Netns, program: &'static str) -> Result<String, NetError> {
+    match run_program(ns, program, &[], String::new()).await {
+        Err(NetError::NoProgram(_)) => Ok(String::new()),
+        listed => listed,
+    }
 }
 
 /// Returns whether a line of `iptables -S` is one of the rules that Weave Net adds in the same way
@@ -60,26 +60,32 @@ pub(super) fn is_fixed_rule(line: &str) -> bool {
 
 /// Returns whether the rules show that Weave Net has exposed an address with
 /// `--without-masquerade`.
-pub async fn lacks_masquerade(ns: &Netns, address: IpNetwork) -> bool {
+///
+/// # Errors
+/// If the rules cannot be listed.
+pub async fn lacks_masquerade(ns: &Netns, address: IpNetwork) -> Result<bool, NetError> {
     let mut saved = String::new();
     for (save, _) in PROGRAMS {
-        saved += &list(ns, save).await;
+        saved += &list(ns, save).await?;
     }
 
     let subnet = network_of(address);
-    saved.contains("\n:WEAVE ")
-        && !saved.contains(&format!("-A WEAVE -s {subnet} ! -d {subnet} -j MASQUERADE"))
+    Ok(saved.contains("\n:WEAVE ")
+        && !saved.contains(&format!("-A WEAVE -s {subnet} ! -d {subnet} -j MASQUERADE")))
 }
 
 /// Returns whether the firewall keeps other machines from Weave Net's exposed subnets in a way that
 /// weave's rules would undo.
-pub async fn restricts_exposure(ns: &Netns) -> bool {
+///
+/// # Errors
+/// If the rules cannot be listed.
+pub async fn restricts_exposure(ns: &Netns) -> Result<bool, NetError> {
     let mut saved = Vec::new();
     for (save, _) in PROGRAMS {
-        saved.push(list(ns, save).await);
+        saved.push(list(ns, save).await?);
     }
-    saved.iter().any(|rules| has_expose_chain(rules))
-        && saved.iter().any(|rules| has_restriction(rules))
+    Ok(saved.iter().any(|rules| has_expose_chain(rules))
+        && saved.iter().any(|rules| has_restriction(rules)))
 }
 
 fn has_expose_chain(saved: &str) -> bool {
@@ -120,7 +126,7 @@ impl WeaveNetInstallation<'_> {
     /// If the kernel refuses.
     pub async fn remove_rules(self, ns: &Netns) -> Result<(), NetError> {
         for (save, restore) in PROGRAMS {
-            let saved = list(ns, save).await;
+            let saved = list(ns, save).await?;
             let script: String = saved
                 .split("COMMIT\n")
                 .filter_map(|table| self.script(table))

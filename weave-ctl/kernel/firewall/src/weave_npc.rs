@@ -37,7 +37,7 @@ impl NpcRules {
     pub async fn read(ns: &Netns) -> Self {
         let mut rules = String::new();
         for (save, _) in PROGRAMS {
-            rules += &list(ns, save).await;
+            rules += &list(ns, save).await.unwrap_or_default();
         }
 
         let sets = run_program(ns, "ipset", &["save"], String::new()).await;
@@ -123,7 +123,7 @@ impl NpcRules {
 /// If the kernel refuses.
 pub async fn admit_overlay(ns: &Netns) -> Result<(), NetError> {
     for (save, restore) in PROGRAMS {
-        let insertions = overlay_rules(&list(ns, save).await);
+        let insertions = overlay_rules(&list(ns, save).await?);
         if !insertions.is_empty() {
             iptables::restore(ns, restore, format!("*filter\n{insertions}COMMIT\n")).await?;
         }

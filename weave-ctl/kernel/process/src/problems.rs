@@ -20,7 +20,7 @@ use crate::time_limit::TimedOut;
 
 /// Maximum number of notices in the registry. Notices about further subjects are discarded.
 const MAX_NOTICES: usize = 100;
-/// Time after which a timeout is no longer reported, if the program has not been called again.
+/// Time after which a timeout or a passing notice is no longer reported, unless it recurs.
 const FORGET_AFTER: Duration = Duration::from_secs(300);
 
 static REGISTRY: Mutex<BTreeMap<ProblemSubject, Problem>> = Mutex::new(BTreeMap::new());
@@ -33,6 +33,8 @@ enum ProblemSubject {
     /// A feature of the container whose port has this interface index. The index makes a good key
     /// because the kernel doesn't reuse it, unlike names and namespace IDs.
     Feature(ContainerFeature, u32),
+    /// Subject of a passing notice.
+    Event(String),
     /// Name of an external program that has timed out.
     Program(String),
 }
@@ -42,6 +44,8 @@ enum ProblemSubject {
 pub enum Problem {
     /// A message for the user about a container or network.
     Notice(Notice),
+    /// A message about something that has happened at this time, and may not happen again.
+    Passing(Notice, Instant),
     /// A container is running without one of weave's features.
     Degraded {
         /// The feature that could not be provided.
@@ -65,7 +69,7 @@ impl Problem {
         match self {
             Self::Notice(_) => false,
             Self::Degraded { port, .. } => is_gone(*port),
-            Self::Timeout { time, .. } => time.elapsed() >= FORGET_AFTER,
+            Self::Passing(_, time) | Self::Timeout { time, .. } => time.elapsed() >= FORGET_AFTER,
         }
     }
 }
@@ -138,6 +142,15 @@ pub fn set_notice(subject: &str, notice: Option<Notice>) -> bool {
         .filter(|other| matches!(other, ProblemSubject::Named(_)) && **other != subject)
         .count();
     others < MAX_NOTICES && insert(subject, Problem::Notice(notice))
+}
+
+/// Sets a notice that ends by itself after a while. Such notices leave room for lasting ones.
+pub fn set_passing_notice(subject: &str, notice: Notice) {
+    let mut registry = current();
+    let subject = ProblemSubject::Event(subject.to_owned());
+    if registry.len() < MAX_NOTICES || registry.contains_key(&subject) {
+        registry.insert(subject, Problem::Passing(notice, Instant::now()));
+    }
 }
 
 /// Records whether the latest call of a program has timed out.

@@ -248,6 +248,10 @@ pub enum Notice {
     PassedOver(String),
     /// Weave's own firewall rules drop the packets of a sender that may be a peer.
     PeerDropped(String),
+    /// WeaveDNS has recently ignored a member's name, because this outside name exists.
+    NameWithheld(String),
+    /// The engine no longer describes the image of the container with this name.
+    ImageUnknown(String),
 }
 
 /// State of an attempt to connect.

@@ -417,14 +417,18 @@ impl Report {
             .filter(|host| !host.role.is_excluded() && host.last_seen_seconds != Some(0))
             .map(|host| host.nick_name.as_str());
 
+        // With host keys, an owner of addresses may have been revoked.
+        let is_locked = self.cluster.as_ref().is_some_and(|cluster| cluster.locked);
         let ring = self.ipam.iter().flat_map(|ipam| &ipam.entries);
-        let owners = ring.filter(|entry| !entry.is_known_peer).map(|entry| {
-            if entry.nickname.is_empty() {
-                &entry.peer
-            } else {
-                &entry.nickname
-            }
-        });
+        let owners = ring
+            .filter(|entry| !is_locked && !entry.is_known_peer)
+            .map(|entry| {
+                if entry.nickname.is_empty() {
+                    &entry.peer
+                } else {
+                    &entry.nickname
+                }
+            });
 
         let all: BTreeSet<_> = members.chain(owners.map(String::as_str)).collect();
         all.into_iter().collect()

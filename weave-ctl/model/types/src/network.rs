@@ -354,6 +354,12 @@ impl Networks {
         self
     }
 
+    /// Returns whether the cluster has host keys, without which no network can be external.
+    #[must_use]
+    pub fn has_host_keys(&self) -> bool {
+        self.range.is_some()
+    }
+
     /// Returns whether a subnet is outside the allocation range. This is always false if the
     /// cluster doesn't allow external networks.
     #[must_use]

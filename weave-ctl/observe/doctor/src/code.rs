@@ -64,6 +64,7 @@ pub enum FindingCode {
     MtuDiffers,
     MtuTooLarge,
     NameCollision,
+    NameWithheld,
     NetworkBlocked,
     NetworkSuperseded,
     NetworksNotEnforced,

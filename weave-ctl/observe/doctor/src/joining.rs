@@ -273,7 +273,9 @@ fn encryption(report: &Report, established: &[&Connection]) -> String {
 
     let port = report.router.port;
     if !report.router.encryption {
-        format!("none. Without a password, everyone who reaches TCP {port} can join")
+        format!(
+            "none. Without a password, any machine on a private network that reaches TCP {port} can join"
+        )
     } else if plain.is_empty() {
         "on".to_owned()
     } else {

@@ -181,6 +181,12 @@ fn noticed(notice: &Notice) -> Finding {
             .why("only other hosts may use weave's ports, and that interface seems to lead to containers or virtual machines")
             .run("if the sender is a peer behind a VPN or another link to other hosts: weave connect ADDRESS, on this host")
             .run("if it is a peer in a container or a virtual machine of this host: weave options set --peers-behind ADDRESS/32"),
+        Notice::NameWithheld(name) => Finding::warning(FindingCode::NameWithheld, format!("clients on this host get the outside name {name}, instead of a container on another host"))
+            .why("a member may not hide a name that exists outside the cluster")
+            .run("to prefer the container: weave grant HOST --domain NAME, on an admin"),
+        Notice::ImageUnknown(name) => Finding::problem(FindingCode::ContainerDegraded, format!("the labels of {name} grant it nothing"))
+            .why("its image was removed or rebuilt before its first start, so weave cannot tell your labels from the image's")
+            .run(format!("remove {name}, and create it again")),
         Notice::PassedOver(text) => Finding::note(FindingCode::NotOnWeave, text),
     }
 }

@@ -171,7 +171,7 @@ pub(crate) async fn with_image(
     host: Option<&EngineUrl>,
     mut container: DockerContainer,
 ) -> Result<DockerContainer, DockerError> {
-    if container.may_inherit() {
+    if container.may_inherit() && container.image.is_none() {
         match client::get::<ImageResponse<BoundedImageConfig>>(
             host.ok_or(NoEngine)?,
             &format!("/images/{}/json", container.image_id),
@@ -216,16 +216,23 @@ async fn resolve_at(host: &EngineUrl, name_or_id: &str) -> Result<DockerContaine
     found.map_err(|failure| inspect_error(host, name_or_id, failure))
 }
 
-/// Inspects a container at the engine `host`. Returns `None` if there is no such container.
+/// Inspects a container at the engine `host`, and its image unless its settings are given. Returns
+/// `None` if there is no such container.
 ///
 /// # Errors
 /// [`ContainerError::Inspect`] if the engine refuses; [`ContainerError::NoDocker`] if it is
 /// unreachable.
-pub async fn find_at(
+pub(crate) async fn find_at(
     host: &EngineUrl,
     name_or_id: &str,
+    image: Option<weave_containers::ImageConfig>,
 ) -> Result<Option<DockerContainer>, ContainerError> {
-    match inspect(host, name_or_id).await {
+    let found = async {
+        let found = inspect_alone(host, name_or_id).await?;
+        with_image(Some(host), DockerContainer { image, ..found }).await
+    };
+
+    match found.await {
         Ok(found) => Ok(Some(found)),
         Err(DockerError::NotFound(_)) => Ok(None),
         Err(failure) => Err(inspect_error(host, name_or_id, failure)),

@@ -63,8 +63,8 @@ impl Endpoints {
                 Some(record) => Some(record.clone()),
                 None => {
                     let containers = containers
-                        .get_or_init(|| namespaces::by_nsid(&state.nl))
-                        .await;
+                        .get_or_try_init(|| namespaces::by_nsid(&state.nl))
+                        .await?;
                     let container = containers.open(port.peer_nsid).await;
                     state.identify(port, container.as_ref(), &owners).await?
                 }
@@ -277,7 +277,7 @@ impl EndpointsState {
             // Remove the addresses that the container inherited from its predecessor. Only the lost
             // record reserved them, so the allocator could now give them to another container.
             if let Some(found) = found {
-                former_addresses::remove_all(&self.nl, &found.ns, port).await?;
+                former_addresses::remove(&self.nl, &found.ns, port, |_| true).await?;
             }
             return Ok(Some(record));
         }

@@ -58,16 +58,18 @@ impl Endpoints {
     /// Adopts the existing interfaces, and then watches over all of them. Never returns.
     pub async fn run(self) {
         self.0.spare_all().await;
-        if let Err(error) = self.adopt().await {
-            tracing::warn!(%error, "cannot look for attached containers");
+        while let Err(error) = self.adopt().await {
+            tracing::warn!(%error, "cannot look for attached containers; trying again");
+            tokio::time::sleep(PAUSE).await;
         }
         self.0.is_adopted.send_replace(true);
+        tokio::spawn(self.clone().follow_shortages());
 
         let mut missing = MissingContainers::default();
         loop {
             let checked = async {
                 self.0.expire_past().await;
-                self.find_hidden().await;
+                self.find_hidden().await?;
                 self.check_records(&mut missing).await?;
                 self.check_owners(&mut missing).await
             };
@@ -89,16 +91,16 @@ impl Endpoints {
     /// Finds new paths for namespaces that can't be opened at their recorded path. This happens if
     /// a runtime mounts the namespace privately and starts its processes only after the attachment,
     /// or if the process of a `pid:N` target exits before the container's other processes.
-    async fn find_hidden(&self) {
+    async fn find_hidden(&self) -> Result<(), Error> {
         let mut hidden = self
             .0
             .select(|record| matches!(record.runtime, Runtime::Cni | Runtime::Namespace));
         hidden.retain(|record| record.container.is_lost());
         if hidden.is_empty() {
-            return;
+            return Ok(());
         }
 
-        let all = namespaces::all().await;
+        let all = namespaces::all().await?;
         for slot in hidden
             .iter()
             .filter_map(|record| self.try_lock(record.key()))
@@ -111,6 +113,7 @@ impl Endpoints {
                 let _ = slot.store(Some(record)).await;
             }
         }
+        Ok(())
     }
 
     async fn check_records(&self, missing: &mut MissingContainers) -> Result<(), Error> {
@@ -172,11 +175,9 @@ impl Endpoints {
         for (owner, _) in self.control().owners().await? {
             let is_gone = match owner.as_str() {
                 _ if recorded.contains(owner.as_str()) => false,
-                name if name.starts_with("netns:") => {
-                    matches!(container::resolve(name), Some(Err(_)))
-                }
+                name if name.starts_with("netns:") => container::is_gone(name)?,
                 name if name.starts_with("netns-") => {
-                    let all = listed.get_or_init(namespaces::all).await;
+                    let all = listed.get_or_try_init(namespaces::all).await?;
                     all.iter()
                         .all(|found| container::anonymous_id(found.id) != name)
                 }

@@ -165,6 +165,12 @@ impl Error {
             )
     }
 
+    /// Returns whether the request has failed because the disk is full or broken.
+    #[must_use]
+    pub fn is_not_saved(&self) -> bool {
+        matches!(self.cause(), Some(RequestError::NotSaved(_)))
+    }
+
     /// Returns whether the end of the container has cancelled the request.
     #[must_use]
     pub fn is_cancelled(&self) -> bool {

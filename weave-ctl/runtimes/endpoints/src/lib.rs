@@ -34,6 +34,7 @@ mod degraded;
 mod detach;
 mod error;
 mod files;
+mod former;
 pub mod host;
 mod namespace;
 mod networks;

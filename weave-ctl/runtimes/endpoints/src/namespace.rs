@@ -93,7 +93,7 @@ impl SavedNamespace {
     /// a command.
     pub(crate) async fn locate(&mut self) -> Result<Netns, Error> {
         if !self.may_exist() {
-            self.find_among(&namespaces::all().await);
+            self.find_among(&namespaces::all().await?);
         }
 
         self.open()

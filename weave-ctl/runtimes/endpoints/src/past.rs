@@ -5,7 +5,6 @@
 //! gets its address if it starts within ten minutes. The entries are saved among the records, so
 //! they survive a restart of the daemon.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
@@ -285,24 +284,13 @@ impl EndpointsState {
 }
 
 impl Endpoints {
-    /// Returns the names of the ended containers whose addresses in `subnet` are reserved for a
-    /// successor.
-    #[must_use]
-    pub fn awaited_names(&self, subnet: Cidr) -> BTreeSet<String> {
-        locked(&self.0.past)
-            .values()
-            .filter(|entry| !entry.addresses_in(subnet).is_empty())
-            .map(|entry| entry.name.0.clone())
-            .collect()
-    }
-
     /// Returns the addresses in `subnet` of the container that `workload` replaces, starting with
     /// that container's own address, which is released from its old owner. The addresses may have
     /// been given to another container since.
     ///
     /// # Errors
     /// If the kernel or the disk fails.
-    pub async fn inherited_addresses(
+    pub(crate) async fn inherited_addresses(
         &self,
         workload: &Workload,
         subnet: Cidr,

@@ -145,10 +145,6 @@ pub struct EndpointContainer {
     pub sources: Sources,
     /// Whether the address that Docker gave the plugin was chosen by the user.
     pub has_fixed_address: bool,
-    /// Whether the Docker network has so few addresses that the container must not also take its
-    /// predecessor's address.
-    #[serde(skip)]
-    pub has_small_pool: bool,
     /// Whether the user chose the MAC address. Its presence doesn't show that, because Docker always passes
     /// one to the IPAM driver.
     pub has_chosen_mac: bool,

@@ -197,7 +197,9 @@ pub fn join(start: StartArgs, words: &[String], env: &Env) -> Outcome {
 
     let cluster = running_cluster(env)?;
     if let ClusterEntryMode::Join(token) = &entry
-        && cluster.is_none_or(|cluster| cluster.fingerprint != token.cluster.to_string())
+        && cluster
+            .as_ref()
+            .is_none_or(|cluster| cluster.fingerprint != token.cluster.to_string())
     {
         let text = "weave is already running, in another cluster. 'weave status' shows it; to leave it, run 'weave reset', or 'weave stop' if it has no host keys.";
         return Err(Failure::new(RUNNING, text));
@@ -206,7 +208,25 @@ pub fn join(start: StartArgs, words: &[String], env: &Env) -> Outcome {
     check_unchanged(&layers, env)?;
     check_lease(env)?;
     out("This host is already a member of that cluster. Nothing was changed.\n");
+    if let Some(cluster) = cluster
+        && let Some(own) = cluster.hosts.iter().find(|host| host.key == cluster.key)
+    {
+        note(&unused_token(own));
+    }
     Ok(())
+}
+
+/// Says what a member may do. Only the issuer of a token knows what that would have allowed.
+fn unused_token(own: &hosts::Host) -> String {
+    let rights = match (own.role, own.projects.as_slice()) {
+        (hosts::Role::Admin, _) => "an admin".to_owned(),
+        (_, []) => "a member that may run any project".to_owned(),
+        (_, projects) => format!("a member that may run {}", projects.join(", ")),
+    };
+    format!(
+        "NOTE: the token was not used, so this host stays {rights}. To change that, run 'weave scope' or 'weave grant' \
+         on an admin. 'weave recover' makes this host an admin."
+    )
 }
 
 /// Fails if this is an ephemeral host that cannot obtain a lease, which suggests that it was
@@ -465,7 +485,7 @@ async fn redeem(
     let Ok(((issuer, address), _)) = select_ok(attempts).await else {
         bail!(
             "Cannot reach the host that issued the token, which stays valid:\n{}Check that weave runs there and that its firewall allows that TCP port. \
-             If it has another address from here, run 'weave invite --address ADDRESS' there.",
+             For localhost, check that the SSH tunnel is open. If it has another address from here, run 'weave invite --address ADDRESS' there.",
             errors.borrow().concat()
         );
     };

@@ -19,7 +19,7 @@ use crate::Failure;
 #[derive(Debug, Clone, clap::Args)]
 #[command(
     mut_args = accept_boolean_value,
-    after_help = "On a new host, use 'weave init' or 'weave join': without a key or a password, everyone can join.\n\n\
+    after_help = "On a new host, use 'weave init' or 'weave join': without a key or a password, traffic is not encrypted.\n\n\
     Options override /etc/weave/config.toml, and come before peers. \
     The command waits until the daemon is ready. At a terminal it then says\nwhether the host has joined; for scripts it prints the process ID.\n\n\
     Examples:\n  weave launch --resume\n  weave launch --password-file /etc/weave/password host2 host3:6783\n  \

@@ -397,7 +397,7 @@ async fn check_bridge(name: &str) -> Outcome {
     }
 
     let is_exposed = !nl.addresses(bridge.index).await?.is_empty();
-    if is_exposed && weave_net_rules::restricts_exposure(nl.ns()).await {
+    if is_exposed && weave_net_rules::restricts_exposure(nl.ns()).await? {
         note(
             "WARNING: iptables restricts this host's exposed addresses in a way that weave can't keep, so other machines won't \
              reach containers through them. To let them, put your rules into DOCKER-USER, and run 'weave-ctl expose' afterwards.",

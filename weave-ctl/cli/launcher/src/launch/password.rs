@@ -73,6 +73,12 @@ pub(super) fn choose(
         ));
     }
     check(&password)?;
+    // A file's are removed. Those of a variable are part of the password, as in Weave Net.
+    if args.password_file().is_none() && password.as_bytes().trim_ascii() != password.as_bytes() {
+        note(
+            "WARNING: the password starts or ends with white space or a carriage return, which the other hosts need too.",
+        );
+    }
     if args.mode.no_password && !password.is_empty() {
         return Err(fatal(
             "--no-password was given together with a password or WEAVE_PASSWORD: leave one of them out.",
@@ -111,11 +117,13 @@ fn read_for_launch(file: &Path, options: &LaunchOptions) -> Result<Password, Fai
 
     let saved = &options.saved_password;
     let is_current = saved.load().is_some_and(|saved| saved.current == trimmed);
-    Ok(if saved.was_replaced(&exact) && !is_current {
-        exact
-    } else {
-        trimmed
-    })
+    Ok(
+        if saved.was_replaced(&exact).map_err(fatal)? && !is_current {
+            exact
+        } else {
+            trimmed
+        },
+    )
 }
 
 /// Checks that later launches can safely read their password from this file. It must be a regular
@@ -140,7 +148,7 @@ pub(super) fn check_lasting(path: &Path) -> io::Result<()> {
 pub(super) fn keep(options: &mut LaunchOptions) -> Result<Option<&'static str>, Failure> {
     let saved = &options.saved_password;
     let message = match &options.password {
-        Some(given) if !saved.was_replaced(given) => return Ok(None),
+        Some(given) if !saved.was_replaced(given).map_err(fatal)? => return Ok(None),
         Some(_) => Some(
             "WARNING: 'weave password change' has replaced the given password, so this host uses the new one: update \
              the password file or WEAVE_PASSWORD.",

@@ -44,14 +44,15 @@ pub(super) fn checked(
         (None, _) => ActivationMode::Asked,
     };
 
-    let mut texts = args.proxy_listen.clone();
-    if texts.is_empty() {
-        texts.push(format!("unix://{}", run_dir.join(SOCKET).display()));
+    let texts = args.proxy_listen.iter().cloned();
+    let mut places: Vec<_> = texts.map(parse_listen_address).collect::<Result<_, _>>()?;
+    if places
+        .iter()
+        .all(|(_, place)| matches!(place, ListenAddress::Tcp(_)))
+    {
+        let socket = format!("unix://{}", run_dir.join(SOCKET).display());
+        places.push(parse_listen_address(socket)?);
     }
-    let places: Vec<(String, ListenAddress)> = texts
-        .into_iter()
-        .map(parse_listen_address)
-        .collect::<Result<_, _>>()?;
 
     let hostname_match = args.hostname_match.clone();
     if let Err(error) = Regex::new(&hostname_match) {
@@ -65,11 +66,20 @@ pub(super) fn checked(
     let has_tcp = places
         .iter()
         .any(|(_, place)| matches!(place, ListenAddress::Tcp(_) | ListenAddress::Inherited(_)));
-    let (tls, notes) = if run != ActivationMode::Off && has_tcp {
+    let (tls, mut notes) = if run != ActivationMode::Off && has_tcp {
         tls(&args.proxy_tls, env, daemons)
     } else {
         (tls_from_flags(&args.proxy_tls, env), Vec::new())
     };
+
+    if run != ActivationMode::Off && !tls.as_ref().is_some_and(|tls| tls.verify) {
+        let open = places
+            .iter()
+            .filter(|(_, place)| matches!(place, ListenAddress::Tcp(_)));
+        notes.extend(open.map(|(text, _)| format!(
+            "WARNING: every user and program that reaches {text} has root access to this host. Use --tlsverify, or only the Unix socket."
+        )));
+    }
 
     Ok(ProxyOptions {
         run,
@@ -436,6 +446,10 @@ mod tests {
             texts("-H tcp://:1 -H /x", Some("tcp://1.2.3.4:2375")),
             ["tcp://:1", "/x"]
         );
+        assert_eq!(
+            texts("-H tcp://:1", None),
+            ["tcp://:1", "unix:///run/weave/weave.sock"]
+        );
 
         for (line, text) in [
             (
@@ -538,9 +552,10 @@ mod tests {
         ] {
             let options = options(line, "x", None, daemon).unwrap();
 
+            let is_open = line.contains("-H :") && !expected.as_ref().is_some_and(|tls| tls.verify);
             assert_eq!(
                 (options.tls, options.notes.len()),
-                (expected, notes),
+                (expected, notes + usize::from(is_open)),
                 "{line} {daemon:?}"
             );
         }

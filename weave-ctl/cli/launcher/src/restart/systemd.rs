@@ -261,7 +261,7 @@ fn options(
 /// /tmp, because the program or the files that options name may be there.
 fn command_lines(words: impl Iterator<Item = String>, paths: &Paths) -> String {
     let words: Vec<String> = words.map(|word| quoted_argument(&word)).collect();
-    let mut text = "ProtectHome=no\nPrivateTmp=no\n".to_owned();
+    let mut text = "PrivateTmp=no\n".to_owned();
     for path in [&paths.data_dir, &paths.run_dir] {
         let optional = quoted(&format!("-{}", path.display()));
         text += &format!("ReadWritePaths={optional}\n");

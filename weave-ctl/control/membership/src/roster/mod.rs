@@ -688,11 +688,12 @@ impl Roster {
         lock.map(|record| record.digest)
     }
 
-    /// Returns whether a member has this nickname. As in DNS, case doesn't matter.
+    /// Returns whether a member has this nickname. As in DNS, case and a final dot don't matter.
     #[must_use]
     pub fn has_nickname(&self, nickname: &str) -> bool {
+        let canonical = |name: &str| name.trim_end_matches('.').to_lowercase();
         let mut members = self.hosts.values().filter(|host| host.is_member());
-        members.any(|host| host.nickname.to_lowercase() == nickname.to_lowercase())
+        members.any(|host| canonical(&host.nickname) == canonical(nickname))
     }
 
     /// Returns the peer names of former members, except for names that a current member uses.

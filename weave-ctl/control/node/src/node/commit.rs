@@ -27,6 +27,12 @@ impl Node {
         let is_busy = self.saving.defers_output();
 
         let mut addresses = self.gossip.parts.addresses.as_mut();
+        if let Some(addresses) = &mut addresses {
+            let shortages = addresses.allocator_mut().take_shortages();
+            self.out
+                .extend(shortages.into_iter().map(NodeOutput::Shortage));
+        }
+
         let answers = addresses.as_deref_mut().map(HostAllocator::take_answers);
         for ((id, result), timing) in answers.unwrap_or_default() {
             if timing == AnswerTiming::BeforeSave {

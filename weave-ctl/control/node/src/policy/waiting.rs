@@ -77,7 +77,9 @@ impl Policy {
                 hosts.retain(|host| context.can_confirm(*host));
                 let mut delivery = self.channel.deliver_unsent(hosts);
                 if matches!(subject, WaitSubject::Documents) {
-                    delivery.missing.extend(context.silent_hosts());
+                    // A host without containers may get one at any time.
+                    delivery.missing.extend(context.hosts());
+                    delivery.missing.remove(&self.own);
                 }
                 Some(delivery)
             }

@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -53,8 +52,7 @@ struct StandbySocket {
 /// State of the standby process. Its methods must be called inside a tokio runtime.
 pub(super) struct SocketKeeper {
     pub(super) daemon: DaemonPresence,
-    pub(super) data_dir: PathBuf,
-    run_dir: PathBuf,
+    pub(super) paths: Paths,
     sockets: BTreeMap<SocketKey, StandbySocket>,
     pub(super) last_heartbeat: Instant,
 }
@@ -63,8 +61,7 @@ impl SocketKeeper {
     pub(super) fn new(paths: &Paths) -> Self {
         Self {
             daemon: DaemonPresence::EXPECTED,
-            data_dir: paths.data_dir.clone(),
-            run_dir: paths.run_dir.clone(),
+            paths: paths.clone(),
             sockets: BTreeMap::new(),
             last_heartbeat: Instant::now(),
         }
@@ -110,7 +107,7 @@ impl SocketKeeper {
 
     /// Closes a socket that the daemon no longer wants, unless Docker may still call there.
     pub(super) fn release(&mut self, key: &SocketKey) {
-        if matches!(key, SocketKey::Plugin { .. }) && docker::has_networks(&self.data_dir) {
+        if matches!(key, SocketKey::Plugin { .. }) && docker::has_networks(&self.paths.data_dir) {
             self.set_served(key, false);
         } else {
             self.close(key);
@@ -168,8 +165,8 @@ impl SocketKeeper {
     /// Returns whether neither a daemon, nor Docker, nor a container will need this process again.
     pub(super) fn is_finished(&self) -> bool {
         self.daemon == DaemonPresence::Stopped
-            && !docker::has_networks(&self.data_dir)
-            && !keeps_dns_port(&self.run_dir)
+            && !docker::has_networks(&self.paths.data_dir)
+            && !keeps_dns_port(&self.paths.run_dir)
     }
 
     /// Opens the host's DNS sockets if they were lost with an earlier process. The next tick
@@ -188,7 +185,7 @@ impl SocketKeeper {
     /// duty requires.
     pub(super) fn advance(&mut self, elapsed: Duration) {
         self.daemon.advance(elapsed);
-        let host_dns = DnsHandover::read(&self.run_dir).map(|record| record.settings);
+        let host_dns = DnsHandover::read(&self.paths.run_dir).map(|record| record.settings);
         if let Some(dns) = &host_dns
             && !self.daemon.is_connected()
         {
@@ -205,7 +202,7 @@ impl SocketKeeper {
             };
             match duty {
                 SocketDuty::Wait => kept.responder = None,
-                SocketDuty::Answer => kept.answer(key, self.daemon, &self.data_dir, dns),
+                SocketDuty::Answer => kept.answer(key, self.daemon, &self.paths, dns),
                 SocketDuty::Close => obsolete.push(key.clone()),
             }
         }
@@ -228,7 +225,7 @@ impl StandbySocket {
         &mut self,
         key: &SocketKey,
         daemon: DaemonPresence,
-        data_dir: &Path,
+        paths: &Paths,
         dns: Option<&HostFallbackSettings>,
     ) {
         if dns.is_none() && matches!(key, SocketKey::Tcp(_) | SocketKey::Unix(_)) {
@@ -248,7 +245,7 @@ impl StandbySocket {
             key.clone(),
             Arc::clone(&self.socket),
             daemon,
-            data_dir.to_owned(),
+            paths.clone(),
             dns.cloned(),
             stopped,
         );
@@ -274,7 +271,7 @@ async fn respond(
     key: SocketKey,
     socket: Arc<OwnedFd>,
     daemon: DaemonPresence,
-    data_dir: PathBuf,
+    paths: Paths,
     dns: Option<HostFallbackSettings>,
     stopped: oneshot::Receiver<()>,
 ) -> io::Result<()> {
@@ -287,7 +284,7 @@ async fn respond(
 
     match key {
         SocketKey::Plugin { path, has_ipam } => {
-            docker::serve(socket.into(), &path, has_ipam, &data_dir, stopped).await
+            docker::serve(socket.into(), &path, has_ipam, &paths, stopped).await
         }
         SocketKey::Container(_, DnsPart::Udp) => {
             fallback::serve_udp(socket.into(), daemon.expected_within(), stopped).await

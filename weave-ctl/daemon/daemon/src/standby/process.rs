@@ -229,7 +229,7 @@ impl StandbyProcess {
                 *expects_restart = is_supervised;
                 let mut holder = lock(&self.holder);
                 holder.daemon = DaemonPresence::Connected;
-                holder.data_dir = data_dir;
+                holder.paths.data_dir = data_dir;
                 drop(holder);
                 self.welcome(channel)?;
             }

@@ -321,15 +321,16 @@ async fn import_legacy(
         for address in expose::addresses(nl, &bridge).await? {
             let is_new =
                 address.is_ipv4() && stored.exposed.iter().all(|known| known.cidr != address);
-            if is_new && weave_net_rules::restricts_exposure(nl.ns()).await {
+            if is_new && weave_net_rules::restricts_exposure(nl.ns()).await? {
                 tracing::warn!(%address, "the firewall has restricted an exposed address, so it stays closed to other machines until 'weave expose'");
                 stored
                     .exposed
                     .push(expose::ExposedAddress::new(address, Use::Gateway, true));
-            } else if is_new && weave_net_rules::lacks_masquerade(nl.ns(), address).await {
-                stored
-                    .exposed
-                    .push(expose::ExposedAddress::new(address, Use::Expose, false));
+            } else if is_new && weave_net_rules::lacks_masquerade(nl.ns(), address).await? {
+                stored.exposed.push(expose::ExposedAddress {
+                    is_routed: false,
+                    ..expose::ExposedAddress::new(address, Use::Expose, false)
+                });
             }
         }
         store.save_exposed(&stored.exposed)?;
@@ -361,11 +362,15 @@ pub(super) async fn take_over_legacy_rules(options: &LaunchOptions) -> Result<()
 /// the rules are the only record of what an address was for. An unknown address would be treated as
 /// exposed, which would make the host reachable from containers.
 async fn remove_unexplained_addresses(nl: &Netlink, bridge: &Link) -> anyhow::Result<()> {
-    let rules = weave_firewall::gateway::rules(nl.ns())
-        .await
-        .unwrap_or_default();
+    let addresses = expose::addresses(nl, bridge).await?;
+    if addresses.is_empty() {
+        return Ok(());
+    }
 
-    for address in expose::addresses(nl, bridge).await? {
+    let rules = weave_firewall::gateway::rules(nl.ns())
+        .await?
+        .unwrap_or_default();
+    for address in addresses {
         if weave_firewall::gateway::listed_uses(&rules, address).is_empty() {
             tracing::warn!(
                 %address,

@@ -35,18 +35,30 @@ pub fn dir(bpf_dir: &Path) -> PathBuf {
     bpf_dir.join(format!("policy-v{MAP_VERSION}"))
 }
 
-/// Returns whether the kernel enforces a policy now, with or without a daemon.
+/// Returns whether the kernel may enforce a policy now, with or without a daemon. It may if its
+/// settings cannot be read.
 #[must_use]
 pub fn is_enabled(bpf_dir: &Path) -> bool {
     flags(bpf_dir) & Settings::ENABLED != 0
 }
 
-/// Returns the [`Settings::flags`] in the kernel; none if there are no maps.
+/// Returns the [`Settings::flags`] in the kernel; none if there are no maps. Settings that exist but
+/// cannot be read count as those of a policy in force, so that nobody removes or ignores its rules.
 #[must_use]
 pub fn flags(bpf_dir: &Path) -> u32 {
-    let map = maps::open::<Array<MapData, Settings>>(bpf_dir, SETTINGS).ok();
-    map.and_then(|map| map.get(&0, 0).ok())
-        .map_or(0, |settings| settings.flags)
+    read_flags(bpf_dir).unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot read the settings of network policy; assuming that one is in force");
+        Settings::ENABLED
+    })
+}
+
+fn read_flags(bpf_dir: &Path) -> Result<u32, Box<dyn std::error::Error>> {
+    if !dir(bpf_dir).join(SETTINGS).try_exists()? {
+        return Ok(0);
+    }
+
+    let map: Array<MapData, Settings> = maps::open(bpf_dir, SETTINGS)?;
+    Ok(map.get(&0, 0)?.flags)
 }
 
 /// Makes a loader use the pinned maps, and pin those that it creates.
@@ -71,4 +83,23 @@ pub fn remove_others(bpf_dir: &Path) -> std::io::Result<()> {
         .map(|entry| entry.path())
         .filter(|path| *path != dir(bpf_dir))
         .try_for_each(std::fs::remove_dir_all)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn maps_with_unreadable_settings_are_kept() {
+        let root = tempfile::tempdir().unwrap();
+        let settings = dir(root.path()).join(SETTINGS);
+        std::fs::create_dir(dir(root.path())).unwrap();
+        assert!(!is_enabled(root.path()));
+
+        std::fs::write(&settings, "no map").unwrap();
+        remove_others(root.path()).unwrap();
+
+        assert!(settings.exists());
+    }
 }

@@ -12,7 +12,7 @@ use tokio::task::block_in_place;
 use weave_common::policy::{TCP, UDP};
 use weave_container_net::connections::{self, SocketConnection};
 use weave_firewall::service::conntrack::{self, TrackedFlow};
-use weave_netlink::{Netlink, Netns};
+use weave_netlink::{NetError, Netlink, Netns};
 use weave_overlay::policy::{Enforcer, NameMaps};
 use weave_policy::Direction;
 use weave_policy::rules::{Decision, RuleSet};
@@ -61,14 +61,11 @@ pub(super) async fn containers<'a>(
 async fn flows(
     ns: Option<&Netns>,
     is_wanted: impl Fn(&TrackedFlow) -> bool + Send + 'static,
-) -> Vec<TrackedFlow> {
-    let Some(ns) = ns else { return Vec::new() };
-    let listed = conntrack::list(ns, is_wanted).await;
-    if let Err(error) = &listed {
-        tracing::warn!(%error, "a change of network policy may interrupt translated connections, or miss them");
+) -> Result<Vec<TrackedFlow>, NetError> {
+    match ns {
+        Some(ns) => conntrack::list(ns, is_wanted).await,
+        None => Ok(Vec::new()),
     }
-
-    listed.unwrap_or_default()
 }
 
 /// Local and remote end of a socket.
@@ -79,9 +76,9 @@ type Ends = (SocketAddr, SocketAddr);
 struct Translations(BTreeMap<(u8, Ends), Ends>);
 
 impl Translations {
-    async fn of(ns: Option<&Netns>) -> Self {
+    async fn of(ns: Option<&Netns>) -> Result<Self, NetError> {
         let mut all = BTreeMap::new();
-        for flow in flows(ns, TrackedFlow::is_translated).await {
+        for flow in flows(ns, TrackedFlow::is_translated).await? {
             let frontend = flow.frontend.0;
             let protocol = flow.frontend.1 as u8;
             let to_target = (flow.seen_as, flow.destination);
@@ -90,7 +87,7 @@ impl Translations {
             all.insert((protocol, (flow.destination, flow.seen_as)), to_client);
         }
 
-        Self(all)
+        Ok(Self(all))
     }
 
     fn apply(&self, connection: &SocketConnection) -> Ends {
@@ -114,6 +111,10 @@ pub(super) async fn track_existing(
         return;
     }
     let tracked = flows(host, |flow| flow.frontend.1 as u8 == TCP).await;
+    let tracked = tracked.unwrap_or_else(|error| {
+        tracing::warn!(%error, "translated connections pause until their clients send again");
+        Vec::new()
+    });
     for container in containers {
         let entered = async {
             let sockets = container.connections(MAX_SOCKETS).await?.into_iter();
@@ -168,7 +169,13 @@ pub(super) async fn end_forbidden(
         return;
     }
 
-    let translations = Translations::of(host).await;
+    // Without the translations, still end the connections that need none.
+    let translations = Translations::of(host).await.unwrap_or_else(|error| {
+        for container in containers {
+            RESETS.record_at(container.ifindex, Err(&error));
+        }
+        Translations(BTreeMap::new())
+    });
     let mut forbidden = BTreeSet::new();
     for container in containers {
         container
@@ -217,7 +224,9 @@ impl PolicedContainer<'_> {
         });
         let mut all = listed.await.map_err(std::io::Error::other)??;
 
-        let translations = Translations::of(Some(&self.ns)).await;
+        let translations = Translations::of(Some(&self.ns))
+            .await
+            .map_err(std::io::Error::other)?;
         let own = &self.port.addresses;
         all.retain_mut(|connection| {
             let (local, remote) = translations.apply(connection);

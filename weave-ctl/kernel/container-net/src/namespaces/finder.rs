@@ -52,12 +52,13 @@ impl NamespaceFinder {
     fn search(&mut self, wanted: i32) -> Option<Netns> {
         let socket = Socket::new(NETLINK_ROUTE).ok()?;
         let processes = super::pids()
+            .ok()?
             .into_iter()
             .rev()
             .map(|pid| PathBuf::from(path_of_pid(pid)));
 
         let mut seen = BTreeSet::new();
-        for path in processes.chain(super::named().map(|(_, path)| path)) {
+        for path in processes.chain(super::named().ok()?.into_iter().map(|(_, path)| path)) {
             let is_new = fs::metadata(&path).is_ok_and(|file| !seen.contains(&NetnsId::of(&file)));
             if !is_new {
                 continue;

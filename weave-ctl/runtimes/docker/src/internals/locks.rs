@@ -8,15 +8,16 @@ use futures_util::stream::{self, StreamExt as _};
 use tokio::time::timeout;
 use weave_containers::ContainerId;
 
-use crate::{DockerContainer, EngineUrl, lookup};
+use crate::lookup::ContainerState;
+use crate::{EngineUrl, lookup};
 
-/// Time without an answer after which the remaining containers count as locked.
-const SILENCE: Duration = Duration::from_millis(100);
+/// Least time without an answer after which a container counts as locked.
+const SILENCE: Duration = Duration::from_millis(300);
 /// Number of containers that are inspected at the same time.
 const MAX_CONCURRENT: usize = 16;
 
 /// Returns the containers among `ids` that Docker is starting. A container whose inspection is
-/// merely slow is included too.
+/// merely slow, or fails, is included too.
 pub(crate) async fn locked_among(
     docker: &EngineUrl,
     mut ids: BTreeSet<ContainerId>,
@@ -24,13 +25,12 @@ pub(crate) async fn locked_among(
     // Time a request that needs no lock, so that the timeout grows with the load of the engine.
     let began = Instant::now();
     let _ = lookup::list(docker, lookup::ContainerSelection::Running).await;
-    let patience = SILENCE * 3 + began.elapsed() * 10;
+    let patience = SILENCE + began.elapsed() * 10;
 
     let answers = stream::iter(ids.clone())
         .map(|id: ContainerId| async move {
-            let is_answered = timeout(patience, lookup::container_state(docker, id.as_str()))
-                .await
-                .is_ok();
+            let state = timeout(patience, lookup::container_state(docker, id.as_str())).await;
+            let is_answered = state.is_ok_and(|state| !matches!(state, ContainerState::Unknown));
             is_answered.then_some(id)
         })
         .buffer_unordered(MAX_CONCURRENT);
@@ -40,39 +40,4 @@ pub(crate) async fn locked_among(
     }
 
     ids
-}
-
-/// Returns the only container that is being started, if it has one of these names.
-pub(crate) async fn locked_container(
-    docker: &EngineUrl,
-    names: &BTreeSet<String>,
-) -> Option<DockerContainer> {
-    let mut silent = lookup::list_stopped(docker).await.ok()?;
-    let ids: Vec<_> = silent
-        .iter()
-        .map(|container| container.id.clone())
-        .collect();
-    let mut answers = stream::iter(ids)
-        .map(|id: ContainerId| async move {
-            lookup::container_state(docker, id.as_str()).await;
-            id
-        })
-        .buffer_unordered(MAX_CONCURRENT);
-
-    while silent
-        .iter()
-        .any(|container| names.contains(&container.name))
-    {
-        match timeout(SILENCE, answers.next()).await {
-            Ok(answered) => {
-                silent.retain(|container| answered.as_ref().is_some_and(|id| *id != container.id))
-            }
-            Err(_) if silent.len() == 1 => {
-                return lookup::with_image(Some(docker), silent.pop()?).await.ok();
-            }
-            Err(_) => break,
-        }
-    }
-
-    None
 }

@@ -23,7 +23,7 @@ use weave_process::problems::ContainerFeature;
 pub(crate) use self::database::{
     container, container_in, container_with, current_data_root, other_interfaces,
 };
-pub(crate) use self::locks::{locked_among, locked_container};
+pub(crate) use self::locks::locked_among;
 use crate::{DockerContainer, EngineUrl};
 
 /// Files of the engine in the directory of a container.

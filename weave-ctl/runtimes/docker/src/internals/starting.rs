@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
@@ -36,7 +37,7 @@ pub(crate) fn with_namespace(root: &Path, network: &NetworkFilter) -> Result<Vec
     let mut found = Vec::new();
 
     for (id, path) in namespaces(root)? {
-        if let Some(container) = waiting(&root.join("containers").join(id.as_str()), network) {
+        if let Some(container) = waiting(&root.join("containers").join(id.as_str()), network)? {
             found.push(DockerContainer {
                 netns_path: path,
                 ..container
@@ -52,10 +53,11 @@ pub(crate) fn stopped(root: &Path, network: &NetworkFilter) -> Result<Vec<Docker
     let entries =
         fs::read_dir(root.join("containers")).context("cannot list Docker's containers")?;
 
-    Ok(entries
-        .flatten()
-        .filter_map(|entry| waiting(&entry.path(), network))
-        .collect())
+    let mut found = Vec::new();
+    for entry in entries {
+        found.extend(waiting(&entry?.path(), network)?);
+    }
+    Ok(found)
 }
 
 /// Returns the path of each mounted network namespace, by the ID of its container.
@@ -94,30 +96,47 @@ pub(crate) fn namespace_path(sandbox: &str) -> String {
 
 /// Describes the container with this directory if it belongs to the network but has no endpoint
 /// there yet, because it isn't running.
-fn waiting(directory: &Path, network: &NetworkFilter) -> Option<DockerContainer> {
-    if network.connected.contains(directory.file_name()?.to_str()?) {
-        return None;
+fn waiting(directory: &Path, network: &NetworkFilter) -> Result<Option<DockerContainer>> {
+    let id = directory.file_name().and_then(|name| name.to_str());
+    if id.is_none_or(|id| network.connected.contains(id)) {
+        return Ok(None);
     }
+
+    // Docker creates and removes a container's directory and its files in several steps.
+    let config = directory.join(CONFIG);
+    let text = match fs::read(&config) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            return Ok(None);
+        }
+        text => text.with_context(|| format!("cannot read {}", config.display()))?,
+    };
 
     // Most containers are on other networks, so search the text before parsing it. Look for the
     // start of the network's ID too, because the user may have referred to the network by a short
     // ID.
-    let text = fs::read(directory.join(CONFIG)).ok()?;
     let quoted_id = format!("\"{:.4}", network.id);
     if memmem::find(&text, network.name.as_bytes()).is_none()
         && memmem::find(&text, quoted_id.as_bytes()).is_none()
     {
-        return None;
+        return Ok(None);
     }
 
-    let container = super::description(directory)?;
+    let Some(container) = super::description(directory) else {
+        let is_complete = config.exists() && directory.join(super::HOST_CONFIG).exists();
+        anyhow::ensure!(
+            !is_complete,
+            "cannot read Docker's files in {}",
+            directory.display()
+        );
+        return Ok(None);
+    };
     let is_member = container
         .endpoints
         .iter()
         .any(|endpoint| endpoint.is_on(&network.id, &network.name));
     let is_running = container.open(&container.name).is_ok();
 
-    (is_member && !is_running).then_some(container)
+    Ok((is_member && !is_running).then_some(container))
 }
 
 /// Returns the paths of the namespaces that Docker has mounted, by their file names.

@@ -183,20 +183,20 @@ impl StartJob {
 
     /// Returns the container's network namespaces. Some runtimes have a second one for their own
     /// use.
-    async fn namespaces(&mut self) -> Vec<Netns> {
+    async fn namespaces(&mut self) -> Result<Vec<Netns>> {
         if let Some(ns) = self.mounted_namespace() {
-            return vec![ns];
+            return Ok(vec![ns]);
         }
 
         if let Some(container) = &self.container
             && self.unmounted.is_empty()
         {
             let host = self.netlink().ns().id();
-            self.unmounted = namespaces::of_container(container.id.as_str()).await;
+            self.unmounted = namespaces::of_container(container.id.as_str()).await?;
             self.unmounted.retain(|ns| ns.id() != host);
         }
 
-        self.unmounted.clone()
+        Ok(self.unmounted.clone())
     }
 
     async fn identify(&mut self, data_roots: BTreeSet<PathBuf>) -> Result<StartOutcome> {
@@ -208,7 +208,7 @@ impl StartJob {
         // Searching for the namespace reads all of `/proc`, so only do it if the container may have
         // rules. Other containers can start without it.
         let may_be_restricted = container.is_sandbox() || self.host.may_have_rules();
-        let has_namespace = may_be_restricted && !self.namespaces().await.is_empty();
+        let has_namespace = may_be_restricted && !self.namespaces().await?.is_empty();
 
         Ok(identified(&container, has_namespace))
     }
@@ -253,9 +253,7 @@ impl StartJob {
     }
 
     async fn adopt(&mut self, saved: Option<SavedContainer>) -> Result<()> {
-        let mut container = self.describe(saved).await?;
-        let address = self.adoption()?.address().addr.into();
-        container.has_small_pool = self.host.networks.is_in_small_pool(address);
+        let container = self.describe(saved).await?;
 
         // Correct the hosts file first. Docker may be waiting for this port, and would then start
         // the container's first process right after the adoption.
@@ -303,19 +301,19 @@ impl StartJob {
     /// Network policy takes over the guard as soon as the port leads into the container's
     /// namespace.
     async fn guard(&mut self) -> Result<()> {
-        let namespaces = self.namespaces().await;
+        let namespaces = self.namespaces().await?;
         ensure!(
             !namespaces.is_empty(),
             "no process of the container is visible"
         );
 
         let ifindex = self.link().await?.index;
-        let world = self.host.policy().unwrap_or_default();
+        let world = self.host.policy();
         let is_sandbox = self.is_sandbox();
         let guard = ContainerGuard {
             interfaces: self.filtered.clone(),
             is_sandbox,
-            limits_lookups: is_sandbox || world.limits_lookups(ifindex),
+            limits_lookups: is_sandbox || world.is_none_or(|world| world.limits_lookups(ifindex)),
         };
 
         for ns in namespaces {
@@ -364,7 +362,7 @@ impl StartJob {
     async fn serve_dns(&mut self) {
         // If the container has several namespaces, only Docker's mount shows which one needs the
         // DNS server. Skip it for now, as a later step tries again.
-        let Ok([ns]) = <[Netns; 1]>::try_from(self.namespaces().await) else {
+        let Ok(Ok([ns])) = self.namespaces().await.map(<[Netns; 1]>::try_from) else {
             return;
         };
 
@@ -429,7 +427,7 @@ impl StartJob {
         // If the rules were removed before network policy could see the namespace, it doesn't know
         // about the guard, so remove the guard here.
         if self.has_guard && !self.is_restricted().await? {
-            for ns in self.namespaces().await {
+            for ns in self.namespaces().await? {
                 container_guard::remove(&ns).await?;
             }
         }

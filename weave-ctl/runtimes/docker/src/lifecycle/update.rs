@@ -11,8 +11,8 @@ use weave_container_net::container::Container;
 use weave_container_net::container_guard::{self, ContainerGuard};
 use weave_container_net::{ContainerError, docker_veth, namespaces, plugin_pair};
 use weave_containers::{
-    ContainerId, ContainerNetwork, ContainerStatus, EndpointId, FailureKind, RunningContainer,
-    SavedContainer, StopSettings, UpdateFailure, UpdateOutcome, UpdateStep,
+    ContainerId, ContainerNetwork, ContainerStatus, EndpointId, FailureKind, ImageConfig,
+    RunningContainer, SavedContainer, StopSettings, UpdateFailure, UpdateOutcome, UpdateStep,
 };
 use weave_endpoints::{
     Endpoints, Error, InterfaceRequest, Record, Runtime, WantedAddress, qualify,
@@ -138,12 +138,15 @@ impl UpdateJob {
 
     async fn try_run(&mut self, step: UpdateStep) -> Result<UpdateOutcome, StepError> {
         match step {
-            UpdateStep::Inspect { saved } => return self.inspect(saved).await,
+            UpdateStep::Inspect { saved, image } => return self.inspect(saved, image).await,
             UpdateStep::Configure => self.configure().await?,
             UpdateStep::Adopt(endpoint) => self.adopt(&endpoint).await?,
             UpdateStep::CheckRun => return self.check_run().await,
             UpdateStep::Report(status) => self.report(status).await?,
-            UpdateStep::EndRun => self.end_run().await,
+            UpdateStep::EndRun => {
+                self.report_unknown_image(None);
+                self.end_run().await
+            }
             UpdateStep::Forget => self.endpoints().lock(self.id.as_str()).await.forget().await,
             UpdateStep::CloseInterfaces => {
                 ContainerGuard::CLOSED.create(&self.opened()?.ns).await?
@@ -211,8 +214,15 @@ impl UpdateJob {
         })
     }
 
-    async fn inspect(&mut self, saved: Option<SavedContainer>) -> Result<UpdateOutcome, StepError> {
-        let found = match self.find(saved).await? {
+    async fn inspect(
+        &mut self,
+        saved: Option<SavedContainer>,
+        image: Option<ImageConfig>,
+    ) -> Result<UpdateOutcome, StepError> {
+        let found = self.find(saved, image).await?;
+        self.report_unknown_image(found.as_ref());
+
+        let found = match found {
             Some(found) if found.running => Arc::new(found),
             Some(found) if found.is_restarting && self.would_escape(&found) => {
                 return Ok(UpdateOutcome::Escaping);
@@ -304,6 +314,7 @@ impl UpdateJob {
     async fn find(
         &self,
         saved: Option<SavedContainer>,
+        image: Option<ImageConfig>,
     ) -> Result<Option<DockerContainer>, ContainerError> {
         if let Some(saved) = saved
             && let Some(found) = read_running(self.id.clone(), saved).await
@@ -312,7 +323,21 @@ impl UpdateJob {
         }
 
         let _permit = self.host.inspections.acquire().await;
-        lookup::find_at(self.host.engine()?, self.id.as_str()).await
+        lookup::find_at(self.host.engine()?, self.id.as_str(), image).await
+    }
+
+    /// Tells `doctor` whether the labels of a running container on a weave network can't count.
+    fn report_unknown_image(&self, found: Option<&DockerContainer>) {
+        let notice = found
+            .filter(|found| found.running && found.may_inherit() && found.image.is_none())
+            .filter(|found| {
+                found
+                    .endpoints
+                    .iter()
+                    .any(|endpoint| self.host.is_weave_network(endpoint))
+            })
+            .map(|found| weave_api_types::Notice::ImageUnknown(found.name.clone()));
+        weave_process::problems::set_notice(&format!("image of {}", self.id), notice);
     }
 
     async fn endpoints_with_record(&self, found: &DockerContainer) -> BTreeMap<String, EndpointId> {
@@ -539,8 +564,7 @@ impl UpdateJob {
                 .await?;
 
         if let Some(veth) = waiting {
-            let mut container = self.found()?.for_port()?;
-            container.has_small_pool = self.host.networks.is_in_small_pool(address.addr.into());
+            let container = self.found()?.for_port()?;
             adoption::adopt(self.endpoints(), veth, address, mac, container).await?;
         }
 
@@ -737,9 +761,6 @@ impl UpdateJob {
         record.runtime = Runtime::Plugin;
         record.options.dns = true;
         record.container.has_fixed_address = endpoint.has_fixed_address();
-        record.container.has_small_pool = endpoint
-            .address
-            .is_some_and(|address| self.host.networks.is_in_small_pool(address));
         record
             .container
             .dns_names

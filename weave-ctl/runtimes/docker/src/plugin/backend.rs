@@ -21,8 +21,7 @@ use weave_types::ipv6_range::Ipv6Range;
 use weave_types::network::{Network, NetworkReference, NetworkSpec, Networks};
 use weave_types::owner::OwnerId;
 
-use super::{PluginRefusal, successor};
-use crate::EngineUrl;
+use super::PluginRefusal;
 
 /// Time limit for allocating or claiming an address. Docker doesn't wait much longer for a plugin.
 const ADDRESS_TIMEOUT: Option<Duration> = Some(Duration::from_secs(60));
@@ -80,12 +79,11 @@ pub(crate) trait PluginBackend: Clone + Send + Sync + 'static {
     }
 
     /// Allocates an address for the container that Docker is starting. The arguments are the range
-    /// to allocate from, the addresses to skip, and the address of Docker's API.
+    /// to allocate from, and the addresses to skip.
     fn allocate(
         &self,
         _: Cidr,
         _: BTreeSet<Address>,
-        _: Option<&EngineUrl>,
     ) -> impl Future<Output = Result<Cidr, PluginRefusal>> + Send {
         std::future::ready(Err(PluginRefusal::NotRunning))
     }
@@ -203,6 +201,12 @@ impl PluginBackend for Endpoints {
     }
 
     async fn is_in_use(&self, addr: Address) -> Result<bool, PluginRefusal> {
+        self.give_up_former_addresses(weave_types::address::Range {
+            start: addr,
+            end: addr + 1,
+        })
+        .await;
+
         let ip = IpAddr::V4(Ipv4Addr::from(addr));
         if plugin_addresses(self).await.contains(&ip) {
             return Ok(true);
@@ -230,9 +234,8 @@ impl PluginBackend for Endpoints {
         &self,
         range: Cidr,
         excluded: BTreeSet<Address>,
-        docker: Option<&EngineUrl>,
     ) -> Result<Cidr, PluginRefusal> {
-        let mut preference = AddressPreference::of(successor::address(self, docker, range).await);
+        let mut preference = AddressPreference::default();
         preference.excluded.clone_from(&excluded);
 
         let owner = OwnerId::from(ANONYMOUS);

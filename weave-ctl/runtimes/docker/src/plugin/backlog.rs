@@ -20,8 +20,8 @@ use crate::{EngineUrl, lookup};
 
 /// File in the data directory with one [`PendingRemoval`] per line.
 pub(crate) const REMOVALS: &str = "weave-released";
-/// File in the data directory that exists if a container could not start because the daemon was
-/// unavailable.
+/// File that exists if a container could not start for a passing reason. A full disk is one, so the
+/// file is in the run directory; after a reboot, Docker tries again by itself.
 pub(crate) const REFUSED: &str = "weave-refused";
 
 /// Maximum number of attempts to start a refused container, not counting those that weave refuses
@@ -36,14 +36,20 @@ pub(crate) enum PendingRemoval {
     Endpoint(EndpointId),
 }
 
-/// Directory with the backlog's files. The standby process writes them; the daemon reads and
+/// Directories with the backlog's files. The standby process writes them; the daemon reads and
 /// deletes them.
 #[derive(Clone, Debug)]
-pub(crate) struct Backlog(PathBuf);
+pub(crate) struct Backlog {
+    removals: PathBuf,
+    refused: PathBuf,
+}
 
 impl Backlog {
-    pub(crate) fn new(data_dir: &Path) -> Self {
-        Self(data_dir.to_owned())
+    pub(crate) fn new(data_dir: &Path, run_dir: &Path) -> Self {
+        Self {
+            removals: data_dir.join(REMOVALS),
+            refused: run_dir.join(REFUSED),
+        }
     }
 
     pub(crate) async fn add(&self, removal: PendingRemoval) {
@@ -51,18 +57,16 @@ impl Backlog {
             PendingRemoval::Address(address) => format!("{address}\n"),
             PendingRemoval::Endpoint(id) => format!("endpoint {id}\n"),
         };
-        let _ = self.append(REMOVALS, line).await;
+        let _ = Self::append(self.removals.clone(), line).await;
     }
 
     /// Records that a container could not start. Doesn't wait for the write, because a hanging disk
     /// may be the reason why the daemon is unavailable.
     pub(crate) fn add_refusal(&self) {
-        drop(self.append(REFUSED, String::new()));
+        drop(Self::append(self.refused.clone(), String::new()));
     }
 
-    fn append(&self, name: &str, text: String) -> tokio::task::JoinHandle<()> {
-        let path = self.0.join(name);
-
+    fn append(path: PathBuf, text: String) -> tokio::task::JoinHandle<()> {
         tokio::task::spawn_blocking(move || {
             let file = std::fs::File::options()
                 .create(true)
@@ -77,7 +81,7 @@ impl Backlog {
     /// Returns the recorded removals. Each is returned at most once, because its address may have a
     /// new owner later.
     pub(crate) async fn take_removals(&self) -> Vec<PendingRemoval> {
-        let text = self.take(REMOVALS).await.unwrap_or_default();
+        let text = Self::take(self.removals.clone()).await.unwrap_or_default();
 
         text.lines()
             .filter_map(|line| match line.strip_prefix("endpoint ") {
@@ -89,11 +93,10 @@ impl Backlog {
 
     /// Returns whether a refusal has been recorded since the last call.
     pub(crate) async fn take_refusal(&self) -> bool {
-        self.take(REFUSED).await.is_ok()
+        Self::take(self.refused.clone()).await.is_ok()
     }
 
-    async fn take(&self, name: &str) -> io::Result<String> {
-        let path = self.0.join(name);
+    async fn take(path: PathBuf) -> io::Result<String> {
         // The file is usually absent, and the kernel can tell so without reading the disk.
         if !path.exists() {
             return Err(io::ErrorKind::NotFound.into());
@@ -315,7 +318,7 @@ mod tests {
     #[tokio::test]
     async fn removals_are_taken_once_and_in_order() {
         let dir = tempfile::tempdir().unwrap();
-        let backlog = Backlog::new(dir.path());
+        let backlog = Backlog::new(dir.path(), dir.path());
         let removals = || {
             [
                 PendingRemoval::Endpoint(EndpointId::new("e1")),

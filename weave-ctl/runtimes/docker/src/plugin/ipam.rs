@@ -17,7 +17,6 @@ use super::PluginRefusal;
 use super::backend::PluginBackend;
 use super::driver::Plugin;
 use super::server::PluginRequest;
-use crate::EngineUrl;
 
 /// Time within which Docker creates the endpoint for an address that it has asked for.
 const UNTIL_ENDPOINT: Duration = Duration::from_secs(60);
@@ -158,16 +157,15 @@ impl AddressPool {
         }
     }
 
-    /// Claims or allocates an address. `docker` is the address of the engine.
+    /// Claims or allocates an address.
     async fn take(
         self,
         backend: &impl PluginBackend,
         wanted: AddressChoice<'_>,
-        docker: Option<&EngineUrl>,
     ) -> Result<IpNetwork, PluginRefusal> {
-        let (subnet, range, docker) = match self {
-            Self::V4(subnet, range) => (subnet, range, docker),
-            Self::V6(range) => (range.range(), range.range(), None),
+        let (subnet, range) = match self {
+            Self::V4(subnet, range) => (subnet, range),
+            Self::V6(range) => (range.range(), range.range()),
         };
 
         let addr = match wanted {
@@ -184,10 +182,7 @@ impl AddressPool {
                     .map(|()| addr)?
             }
             AddressChoice::AnyBut(excluded) => {
-                backend
-                    .allocate(range, excluded.clone(), docker)
-                    .await?
-                    .addr
+                backend.allocate(range, excluded.clone()).await?.addr
             }
         };
 
@@ -226,7 +221,6 @@ impl<B: PluginBackend> Plugin<B> {
         }
 
         self.hold_pool(pool).await?;
-        self.networks.note_pool(pool);
         let Some(ip) = wanted else {
             let networks = self.networks.with_pool(pool).into_values();
             let mut excluded = self.reserved(pool);
@@ -347,12 +341,7 @@ impl<B: PluginBackend> Plugin<B> {
         {
             return Err(PluginRefusal::InUse(ip));
         }
-        pool.take(
-            &self.backend,
-            AddressChoice::Exact(ip),
-            self.docker.as_ref(),
-        )
-        .await
+        pool.take(&self.backend, AddressChoice::Exact(ip)).await
     }
 
     async fn allocate(
@@ -362,11 +351,7 @@ impl<B: PluginBackend> Plugin<B> {
     ) -> Result<IpNetwork, PluginRefusal> {
         loop {
             let address = pool
-                .take(
-                    &self.backend,
-                    AddressChoice::AnyBut(excluded),
-                    self.docker.as_ref(),
-                )
+                .take(&self.backend, AddressChoice::AnyBut(excluded))
                 .await?;
             // Another request may be about to claim this address without the allocator knowing yet.
             // In that case, allocate again.

@@ -26,7 +26,6 @@ pub(crate) mod server;
 pub(crate) mod standby;
 pub mod stopped;
 mod strays;
-mod successor;
 
 use std::net::IpAddr;
 
@@ -49,9 +48,9 @@ pub(crate) enum PluginRefusal {
     TimedOut,
     #[error("Docker has not told weave the name of this network yet; try again {UNAVAILABLE_CODE}")]
     Undescribed,
-    /// This host can allocate no address until it reaches another one.
+    /// This host can allocate no address until it reaches another one, or has room on its disk.
     #[error("{0} {UNAVAILABLE_CODE}")]
-    CutOff(weave_endpoints::Error),
+    NotNow(weave_endpoints::Error),
     /// The Docker network with this name uses Docker's own allocator on a subnet that Docker chose.
     #[error(
         "Docker's own allocator would give the same addresses on each host. Remove the network, and run\n  \
@@ -175,7 +174,8 @@ impl From<weave_endpoints::Error> for PluginRefusal {
             _ if error.is_stopping() => Self::NotRunning,
             NoAddress {
                 needs_peer: true, ..
-            } => Self::CutOff(error),
+            } => Self::NotNow(error),
+            _ if error.is_not_saved() => Self::NotNow(error),
             Claim(RequestError::BadRequest(_)) | Control(RequestError::BadRequest(_)) => {
                 Self::Allocator(error)
             }

@@ -134,8 +134,6 @@ impl<B: PluginBackend> Plugin<B> {
     /// Handles `ReleasePool`. If the network's creation failed, this also withdraws the pending
     /// offer.
     pub(super) fn release_pool(&self, id: &str) {
-        self.networks.forget_pool(id);
-
         let mut offers = self.changes.offers();
 
         if let Some(position) = offers.iter().position(|offer| offer.pool.to_string() == id) {

@@ -169,9 +169,6 @@ pub(super) fn address(text: &str) -> Option<Address> {
 #[derive(Debug, Default)]
 pub struct DockerNetworkStore {
     networks: watch::Sender<BTreeMap<DockerNetworkId, DockerNetworkRecord>>,
-    /// Ranges smaller than a /24 from which Docker has asked for addresses, by the IDs of their
-    /// pools.
-    small_pools: watch::Sender<BTreeMap<String, Cidr>>,
     removals: AtomicUsize,
     file: Option<PathBuf>,
     /// Signals that Docker has created or removed a network, with any driver.
@@ -185,7 +182,6 @@ impl DockerNetworkStore {
     pub fn load(file: PathBuf) -> Self {
         Self {
             networks: watch::Sender::new(weave_os::file::read_json(&file).unwrap_or_default()),
-            small_pools: watch::Sender::default(),
             removals: AtomicUsize::new(0),
             file: Some(file),
             list_changed: Notify::new(),
@@ -194,33 +190,6 @@ impl DockerNetworkStore {
 
     pub(crate) fn get(&self, id: &DockerNetworkId) -> Option<DockerNetworkRecord> {
         self.networks.borrow().get(id).cloned()
-    }
-
-    /// Remembers a small pool from which Docker requests an address. Only the pool ID in such a
-    /// request reveals the network's `ip_range`.
-    pub(super) fn note_pool(&self, pool: AddressPool) {
-        if let AddressPool::V4(_, range) = pool
-            && range.prefix_len > 24
-        {
-            self.small_pools.send_modify(|pools| {
-                pools.insert(pool.to_string(), range);
-            });
-        }
-    }
-
-    /// Forgets a pool that Docker has released.
-    pub(super) fn forget_pool(&self, id: &str) {
-        self.small_pools.send_modify(|pools| {
-            pools.remove(id);
-        });
-    }
-
-    /// Returns whether an address belongs to a pool so small that its containers could exhaust it.
-    pub(crate) fn is_in_small_pool(&self, address: Ipv4Addr) -> bool {
-        let address = Address::from(address);
-        let pools = self.small_pools.borrow();
-
-        pools.values().any(|pool| pool.range().contains(address))
     }
 
     pub(crate) fn contains(&self, id: &DockerNetworkId) -> bool {

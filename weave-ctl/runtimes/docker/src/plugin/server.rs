@@ -140,14 +140,7 @@ fn into_http_response<B: PluginBackend>(
             (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response()
         }
         Err(refusal) => {
-            if matches!(
-                refusal,
-                PluginRefusal::NotRunning
-                    | PluginRefusal::TimedOut
-                    | PluginRefusal::Undescribed
-                    | PluginRefusal::StartLater(_)
-                    | PluginRefusal::CutOff(_)
-            ) {
+            if refusal.to_string().contains(super::UNAVAILABLE_CODE) {
                 plugin.backlog.add_refusal();
             }
 

@@ -34,10 +34,10 @@ impl ListenAddress {
         }
     }
 
-    /// Creates a TCP address. A port without a host means all IPv4 addresses.
+    /// Creates a TCP address. A port without a host means loopback, as for Docker.
     fn tcp(address: &str) -> Self {
         match address.rsplit_once(':') {
-            Some(("", port)) => Self::Tcp(format!("0.0.0.0:{port}")),
+            Some(("", port)) => Self::Tcp(format!("127.0.0.1:{port}")),
             _ => Self::Tcp(address.to_owned()),
         }
     }
@@ -73,8 +73,8 @@ mod tests {
             ("tcp://1.2.3.4:5", tcp("1.2.3.4:5")),
             ("1.2.3.4:5", tcp("1.2.3.4:5")),
             ("[::1]:5", tcp("[::1]:5")),
-            (":12375", tcp("0.0.0.0:12375")),
-            ("tcp://:12375", tcp("0.0.0.0:12375")),
+            (":12375", tcp("127.0.0.1:12375")),
+            ("tcp://:12375", tcp("127.0.0.1:12375")),
             ("unix:///a/b", Ok(ListenAddress::Unix("/a/b".into()))),
             ("/a/b", Ok(ListenAddress::Unix("/a/b".into()))),
             ("unix://a/b", Err(InvalidListenAddress::Relative)),

@@ -154,7 +154,7 @@ pub(super) async fn start(
     let mesh = driver_name(options.mesh_socket.as_deref());
     let plugin = Arc::new(Plugin {
         backend: endpoints,
-        backlog: Backlog::new(&paths.data_dir),
+        backlog: Backlog::new(&paths.data_dir, &paths.run_dir),
         docker: settings.api.clone(),
         drivers: vec![driver_name(options.socket.as_deref()), mesh.clone()],
         networks: Arc::clone(&containers.host.networks),

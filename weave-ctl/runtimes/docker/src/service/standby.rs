@@ -10,6 +10,7 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::sync::Arc;
 
+use weave_container_net::ContainerError;
 use weave_http::Listener;
 use weave_sockets::SocketKey;
 
@@ -91,19 +92,30 @@ pub async fn container_losses(host: &EngineUrl, is_ours: impl Fn(Ipv4Addr) -> bo
         if let Ok(container) = lookup::inspect_alone(host, id.as_str()).await {
             losses.extend(describe_loss(&container, &is_ours));
             losses.extend(project_loss(&container));
-            if container.running && container.labels.contains_key(weave_policy::sandbox::LABEL) {
-                losses.push(restricted_loss(&container.name));
-            }
         }
     }
 
     losses
 }
 
-/// Describes what a sandbox, or a container under a policy, loses without weave.
-#[must_use]
-pub fn restricted_loss(name: &str) -> String {
-    format!("all network access of the restricted container {name}")
+/// Returns the name of a container, if it is one of Docker's.
+pub async fn name_of(host: &EngineUrl, id: &str) -> Option<String> {
+    let container = lookup::inspect_alone(host, id).await.ok()?;
+    (container.id.as_str() == id).then_some(container.name)
+}
+
+/// Ends the restart policy of a container. Returns its name if it is one of Docker's and had one.
+///
+/// # Errors
+/// If the engine refuses the change.
+pub async fn end_restarts(host: &EngineUrl, id: &str) -> Result<Option<String>, ContainerError> {
+    match lookup::inspect_alone(host, id).await {
+        Ok(container) if container.id.as_str() == id && container.has_restart_policy => {
+            lookup::disable_restarts(host, &container.id).await?;
+            Ok(Some(container.name))
+        }
+        _ => Ok(None),
+    }
 }
 
 fn project_loss(container: &DockerContainer) -> Option<String> {
@@ -177,16 +189,17 @@ pub async fn serve(
     listener: UnixListener,
     path: &Path,
     has_ipam: bool,
-    data_dir: &Path,
+    paths: &weave_types::paths::Paths,
     stop: impl Future<Output = ()> + Send,
 ) -> io::Result<()> {
-    let data_dir = data_dir.to_owned();
+    let backlog = Backlog::new(&paths.data_dir, &paths.run_dir);
+    let data_dir = paths.data_dir.clone();
 
     // Each call reads the networks again, because the other driver and the daemon change them too.
     let plugin = move || {
         Arc::new(Plugin {
-            backend: StandbyBackend(Backlog::new(&data_dir)),
-            backlog: Backlog::new(&data_dir),
+            backend: StandbyBackend(backlog.clone()),
+            backlog: backlog.clone(),
             docker: None,
             drivers: Vec::new(),
             networks: Arc::new(DockerNetworkStore::load(data_dir.join(FILE_NAME))),

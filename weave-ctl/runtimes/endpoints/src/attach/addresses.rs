@@ -57,7 +57,6 @@ impl AttachTransaction {
         if record.runtime == Runtime::Plugin
             && is_described_now
             && !record.container.has_fixed_address
-            && !record.container.has_small_pool
         {
             self.inherit_second(record).await?;
         }

@@ -80,7 +80,9 @@ impl PolicyList {
     }
 
     fn write(&self, width: usize, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.documents.is_empty() {
+        if self.documents.is_empty() && !self.warnings.is_empty() {
+            writeln!(f, "No policies.")?;
+        } else if self.documents.is_empty() {
             writeln!(f, "No policies: all connections are allowed.")?;
         } else {
             let header = [

@@ -16,7 +16,6 @@ use weave_types::address::{Address, Cidr};
 use weave_types::network::{Network, NetworkSpec};
 
 use super::*;
-use crate::EngineUrl;
 use crate::plugin::backlog::Backlog;
 use crate::plugin::driver::DriverScope;
 use crate::plugin::options::{DockerNetworkKind, DockerNetworkRecord, DockerNetworkStore};
@@ -66,12 +65,7 @@ impl PluginBackend for RecordingBackend {
         Ok(())
     }
 
-    async fn allocate(
-        &self,
-        range: Cidr,
-        _: BTreeSet<Address>,
-        _: Option<&EngineUrl>,
-    ) -> Result<Cidr, PluginRefusal> {
+    async fn allocate(&self, range: Cidr, _: BTreeSet<Address>) -> Result<Cidr, PluginRefusal> {
         self.record(format!("allocate {range}"));
         Ok(range)
     }
@@ -89,7 +83,7 @@ impl PluginBackend for RecordingBackend {
 fn plugin(backend: RecordingBackend) -> impl Fn() -> Arc<Plugin<RecordingBackend>> + Clone {
     let plugin = Arc::new(Plugin {
         backend,
-        backlog: Backlog::new("/nonexistent".as_ref()),
+        backlog: Backlog::new("/nonexistent".as_ref(), "/nonexistent".as_ref()),
         docker: None,
         drivers: vec!["weave".to_owned(), "weavemesh".to_owned()],
         networks: Arc::new(DockerNetworkStore::default()),
