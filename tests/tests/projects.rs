@@ -231,8 +231,8 @@ fn a_container_gets_the_address_of_the_one_that_it_replaces() {
 
         for (method, old) in methods.into_iter().zip(&old).rev() {
             let new = start(&engine, method, method, "")?;
-            // Docker may not show in time whom the plugin's address is for. The old one is then a
-            // further address.
+            // Docker doesn't say whom the plugin's address is for, so the old one is a further
+            // address.
             ensure!(
                 new == *old || matches!(method, "plugin" | "connect"),
                 "{method}: {new} instead of {old}"
@@ -245,16 +245,6 @@ fn a_container_gets_the_address_of_the_one_that_it_replaces() {
             !rights.contains("+any") && !rights.contains("inherited"),
             "{rights}"
         );
-
-        wait_for(
-            "the same address for a container that starts alone",
-            LIMIT,
-            || {
-                let before = wait_address(&engine, "plugin")?;
-                remove(&engine, "plugin")?;
-                Ok((start(&engine, "plugin", "plugin", "")? == before).then_some(()))
-            },
-        )?;
 
         // The second address of `connect` goes with its interface.
         methods

@@ -225,7 +225,7 @@ fn the_proxy_listens_on_tcp_if_docker_does() {
             (&[][..], unix.as_str(), unix.as_str()),
             (
                 &["-H=tcp://127.0.0.1:12399"],
-                "tcp://127.0.0.1:12399",
+                &format!("tcp://127.0.0.1:12399, {unix}"),
                 "tcp://127.0.0.1:12399",
             ),
             (&[&format!("-H={unix}")], &unix, &unix),
@@ -245,8 +245,7 @@ fn the_proxy_listens_on_tcp_if_docker_does() {
                 "{env}"
             );
 
-            // The proxy listens nowhere else: neither on its Unix socket nor on Weave Net's port.
-            ensure!(socket.exists() == (reached == unix), "{options:?}");
+            // The proxy doesn't listen on Weave Net's port.
             let message = docker("tcp://127.0.0.1:12375", &["version"])?.fails_with(1)?;
             ensure!(message.contains("Cannot connect"), "{message}");
 

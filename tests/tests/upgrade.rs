@@ -18,38 +18,6 @@ use crate::backup::content;
 
 #[test]
 #[ignore = "needs root"]
-fn the_data_of_a_development_build_are_refused_and_kept() {
-    Plan::mesh(1).without_keys().test("upgrade", |lab: &Lab| {
-        let host = lab.host(1)?;
-        let archive = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/data/weave-3.0.0-alpha.1.tar.gz"
-        );
-        host.sh(&format!("tar -xzf {archive} -C $WEAVE_DATA_DIR"))?;
-        let files = || host.sh("find $WEAVE_DATA_DIR -type f | sort");
-        let before = files()?;
-
-        for command in [
-            &["launch", "--resume"][..],
-            &["launch"],
-            &["launch", "--foreground"],
-            &["init"],
-        ] {
-            let refusal = host.weave(command)?.fails_with(1)?;
-            ensure!(
-                refusal.contains("written by a development build"),
-                "{refusal}"
-            );
-            ensure!(files()? == before);
-        }
-
-        host.sh("weave-ctl reset --force && weave-ctl init")
-            .map(drop)
-    });
-}
-
-#[test]
-#[ignore = "needs root"]
 fn a_peer_of_another_dialect_is_refused() {
     Plan::mesh(2).without_keys().test("dialect", |lab: &Lab| {
         let (host, other) = (lab.host(1)?, lab.host(2)?);

@@ -319,9 +319,7 @@ fn data(dir: &Path) -> DataFileState {
     match Store::open(&path).and_then(|store| store.load()) {
         Ok(_) => DataFileState::Good,
         Err(StoreError::Locked(_)) => DataFileState::Unknown,
-        Err(error @ (StoreError::Prerelease(_) | StoreError::Version(..))) => {
-            DataFileState::Incompatible(error.to_string())
-        }
+        Err(error @ StoreError::Version(..)) => DataFileState::Incompatible(error.to_string()),
         Err(error) => DataFileState::Bad(error.to_string()),
     }
 }

@@ -119,12 +119,9 @@ pub enum StoreError {
     /// The content is invalid.
     #[error("{} is damaged ({}): run 'weave stop' and 'weave restore FILE' if you have a backup; otherwise move it away, and run 'weave launch --resume'; or start over with 'weave reset --force' and 'weave join'", .0.display(), .1)]
     Corrupt(PathBuf, String),
-    /// The file was written by a newer version.
-    #[error("{} has data version {}, and this weave reads version {VERSION}: install the newer weave that wrote it. To go back instead, run 'weave reset --force', and then 'weave restore FILE' with a backup from before the upgrade, or 'weave join'", .0.display(), .1)]
+    /// The file was written by another version.
+    #[error("{} has data version {}, and this weave reads version {VERSION}: install the weave that wrote it. To keep this one, run 'weave reset --force', and then 'weave restore FILE' with a backup from before the upgrade, or 'weave join'", .0.display(), .1)]
     Version(PathBuf, u32),
-    /// The file was written by a build from before the first release.
-    #[error("{} was written by a development build of weave, and this version cannot read it. Nothing was deleted. Go back to that build, or start over with 'weave reset --force' and 'weave init' or 'weave join'", .0.display())]
-    Prerelease(PathBuf),
     /// The disk is full or fails.
     #[error("cannot use {}: {}", .0.display(), .1)]
     Io(PathBuf, String),
@@ -211,7 +208,6 @@ impl Store {
     fn check_version(&self) -> Result<(), StoreError> {
         match self.get(KEY_VERSION)? {
             Some(VERSION) => Ok(()),
-            Some(..VERSION) => Err(StoreError::Prerelease(self.path.clone())),
             Some(other) => Err(StoreError::Version(self.path.clone(), other)),
             None => self.put(KEY_VERSION, &VERSION),
         }

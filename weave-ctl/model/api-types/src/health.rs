@@ -206,6 +206,14 @@ pub enum Notice {
     Lost(String),
     /// A running Docker container cannot be attached.
     NotAttached(String),
+    /// The daemon has removed a container's interface, as its network or address is in conflict.
+    #[serde(rename_all = "PascalCase")]
+    Disconnected {
+        name: String,
+        /// Name of Docker's network.
+        network: String,
+        reason: String,
+    },
     /// The container with this name has the label `weave.egress`, but is on no weave network.
     SandboxCutOff(String),
     /// A container with the label `weave.egress` was stopped, because weave cannot confine it.

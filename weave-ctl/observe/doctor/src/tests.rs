@@ -1071,3 +1071,17 @@ fn losing_the_only_target_is_a_problem() {
         assert_eq!(target.unwrap().severity, severity);
     }
 }
+
+#[test]
+fn a_disconnected_container_is_not_told_to_restart() {
+    let disconnected =
+        json!({"Disconnected": {"Name": "app", "Network": "wiki_default", "Reason": "overlap"}});
+    let notices = json!([disconnected, {"InterfaceLost": "app"}, {"InterfaceLost": "other"}]);
+    let found = with(&[("/Notices", notices)], &host());
+
+    let [app, other] = &found[..] else {
+        panic!("{found:#?}")
+    };
+    assert!(app.run[0].contains("weave compose setup"), "{app:#?}");
+    assert_eq!(other.run, ["docker restart other"]);
+}

@@ -18,10 +18,20 @@ pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
         .iter()
         .filter(|refused| refused.seconds_ago < RECENT);
 
+    // A restart would not help a container whose interface the daemon has removed.
+    let is_disconnected = |lost: &String| {
+        let mut notices = report.notices.iter();
+        notices.any(|notice| matches!(notice, Notice::Disconnected { name, .. } if name == lost))
+    };
+    let notices = report
+        .notices
+        .iter()
+        .filter(|notice| !matches!(notice, Notice::InterfaceLost(name) if is_disconnected(name)));
+
     services
         .chain(recent.map(|refused| unallowed(view, refused)))
         .chain(drops)
-        .chain(report.notices.iter().map(noticed))
+        .chain(notices.map(noticed))
         .collect()
 }
 
@@ -161,6 +171,9 @@ fn noticed(notice: &Notice) -> Finding {
         Notice::NotAttached(text) => Finding::problem(FindingCode::ContainerNotAttached, text)
             .why("the container runs without its interface, its names or its labels")
             .run("fix the error above; the daemon keeps trying"),
+        Notice::Disconnected { name, network, reason } => Finding::problem(FindingCode::ContainerNotAttached, format!("container {name} is cut off from Docker's network {network}, and must be created again: {reason}"))
+            .run("for a Compose project, in its directory: 'docker compose down' on all its hosts, which keeps named volumes; then on each 'weave compose setup' and 'docker compose up -d'")
+            .run(format!("otherwise: docker rm -f {name}; create the network again if that is at fault, and then the container")),
         Notice::SandboxCutOff(name) => Finding::problem(FindingCode::ContainerNotAttached, format!("{name} is cut off on all its networks"))
             .why("it has the label weave.egress, which weave can apply only on its own networks")
             .run("create it again with --net=weave, or in Compose on a network from 'weave compose setup'")
@@ -173,7 +186,7 @@ fn noticed(notice: &Notice) -> Finding {
             .run(format!("to apply its rules again: docker network connect weave {name}"))
             .run(format!("to end them: weave detach {name}")),
         Notice::InterfaceLost(name) => Finding::problem(FindingCode::ContainerNotAttached, format!("{name} has lost its interface on a weave network"))
-            .why("'weave reset' deletes the interfaces on named networks, and Docker creates them only when a container starts")
+            .why("its port on this host was deleted, and Docker creates one only when a container starts")
             .run(format!("docker restart {name}")),
         Notice::Degraded { containers, effect, reason, advice } => Finding::warning(FindingCode::ContainerDegraded, format!("for {}, {effect}: {reason}", list(containers)))
             .run(advice),

@@ -47,10 +47,10 @@ pub(super) fn load(directories: &[PathBuf]) -> Result<Option<ConfigLayers>, Fail
 }
 
 fn parse(text: &[u8]) -> io::Result<ConfigLayers> {
-    serde_json::from_slice(text).map_err(|_| {
-        io::Error::other(
-            "the file is damaged, or was written by a development build, whose data need 'weave reset'",
-        )
+    serde_json::from_slice(text).map_err(|error| {
+        io::Error::other(format!(
+            "the file is damaged ({error}): restore a backup, or run 'weave reset --force'"
+        ))
     })
 }
 

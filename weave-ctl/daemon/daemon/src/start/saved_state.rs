@@ -226,9 +226,7 @@ pub fn check_options(options: &LaunchOptions) -> anyhow::Result<()> {
     }
     match Store::open(file).and_then(|store| store.load()) {
         Ok(stored) => refuse_contradiction(options, &stored),
-        Err(error @ (store::StoreError::Version(..) | store::StoreError::Prerelease(_))) => {
-            Err(error.into())
-        }
+        Err(error @ store::StoreError::Version(..)) => Err(error.into()),
         Err(_) => Ok(()),
     }
 }

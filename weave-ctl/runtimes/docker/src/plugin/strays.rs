@@ -148,10 +148,12 @@ impl Plugin<Endpoints> {
                 tracing::warn!(error = %why, %container, network = %network_name, "cut off a container");
             }
 
-            let text = format!(
-                "container {container} is cut off from Docker's network {network_name}, and must be created again: {why}"
-            );
-            problems::set_notice(id.as_str(), Some(Notice::NotAttached(text)));
+            let notice = Notice::Disconnected {
+                name: container.clone(),
+                network: network_name.clone(),
+                reason: why.to_string(),
+            };
+            problems::set_notice(id.as_str(), Some(notice));
         }
 
         self.release_leaked(&containers, unused).await
