@@ -204,7 +204,7 @@ impl DaemonClient {
         match response.await {
             Ok(HttpReply { status: 404, .. }) => Err(Failure::new(DISABLED, UNKNOWN_ROUTE)),
             Ok(reply) => Ok(reply),
-            Err(error) => Err(Failure::new(error.code(), self.explain(&error))),
+            Err(error) => Err(Failure::new(error.code(), client.explain(&error))),
         }
     }
 
