@@ -77,7 +77,7 @@ END
 const REDEPLOY: &str = "cd /root/src/wiki; sed -i s/first/second/ compose.yaml; weave compose up";
 /// Script that succeeds if the project's app reads that file from its store.
 const READ_PROJECT: &str =
-    "test -s /root/id; docker exec wiki-app-1 wget -T 60 -qO- store/id | cmp - /root/id";
+    "test -s /root/id; timeout 60 docker exec wiki-app-1 wget -qO- store/id | cmp - /root/id";
 
 #[test]
 #[ignore = "needs root, dpkg, Compose 2, server programs, the previous release"]

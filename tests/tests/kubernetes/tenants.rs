@@ -101,10 +101,11 @@ fn only_real_destinations_and_the_api_server_count() {
 
         step("documents from hosts do not count", || {
             let open = policy::network_policy("open", "tenant", json!({"egress": [{}]}));
-            ensure!(
-                policy::apply(h2, &[open])
-                    .is_err_and(|error| error.to_string().contains("kubectl"))
-            );
+            let file = h2.run_dir().join("open.json");
+            std::fs::write(&file, open.to_string())?;
+            let refusal =
+                weave_on(h2, &["policy", "apply", "-f", &file.to_string_lossy()])?.fails_with(1)?;
+            ensure!(refusal.contains("kubectl"), "{refusal}");
             Ok(())
         })?;
 

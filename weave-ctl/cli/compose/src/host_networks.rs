@@ -112,7 +112,8 @@ impl NetworkPlan {
                 network.state
             )),
             (network, _) if network.gateway.is_none() => Err(failure!(
-                "The network {name} is in the style of Weave Net. Take the project down on all hosts, and repeat this command."
+                "The network {name} is in the style of Weave Net. Take the project down on all hosts, and repeat this command \
+                 once 'weave network ls' no longer lists it."
             )),
             (network, Some(existing)) if existing.subnet != network.subnet => Err(failure!(
                 "Docker's network {name} has another subnet than the cluster's. Run 'docker compose down' and \

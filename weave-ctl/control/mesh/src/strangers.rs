@@ -1,4 +1,4 @@
-//! Who may connect to a peer that has neither a password nor a key (wire.md 2.7).
+//! Admission by address, for a peer that has neither a password nor a key (wire.md 2.7).
 //!
 //! Such a peer can judge others only by their addresses. A *stranger* connects from a public
 //! address that neither the user nor another peer has named.

@@ -26,7 +26,7 @@ pub const OWNER: &str = "weave:expose";
 /// Metric of the routes that the kernel creates for IPv6 addresses (`IP6_RT_PRIO_ADDRCONF`).
 const IPV6_METRIC: u32 = 256;
 
-/// How the host forwards traffic from and to an exposed subnet.
+/// Forwarding settings of an exposed subnet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Forwarding {
     /// Whether the source becomes an address of the host.

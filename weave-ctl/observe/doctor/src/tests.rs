@@ -1082,6 +1082,6 @@ fn a_disconnected_container_is_not_told_to_restart() {
     let [app, other] = &found[..] else {
         panic!("{found:#?}")
     };
-    assert!(app.run[0].contains("weave compose setup"), "{app:#?}");
+    assert!(app.run[1].contains("weave compose setup"), "{app:#?}");
     assert_eq!(other.run, ["docker restart other"]);
 }

@@ -172,7 +172,8 @@ fn noticed(notice: &Notice) -> Finding {
             .why("the container runs without its interface, its names or its labels")
             .run("fix the error above; the daemon keeps trying"),
         Notice::Disconnected { name, network, reason } => Finding::problem(FindingCode::ContainerNotAttached, format!("container {name} is cut off from Docker's network {network}, and must be created again: {reason}"))
-            .run("for a Compose project, in its directory: 'docker compose down' on all its hosts, which keeps named volumes; then on each 'weave compose setup' and 'docker compose up -d'")
+            .run("for a Compose project, in its directory: 'docker compose down' on all its hosts, which keeps named volumes")
+            .run("once 'weave network ls' no longer lists the network, on each host: 'weave compose setup' and 'docker compose up -d'")
             .run(format!("otherwise: docker rm -f {name}; create the network again if that is at fault, and then the container")),
         Notice::SandboxCutOff(name) => Finding::problem(FindingCode::ContainerNotAttached, format!("{name} is cut off on all its networks"))
             .why("it has the label weave.egress, which weave can apply only on its own networks")

@@ -161,8 +161,17 @@ pub(crate) async fn create_network(request: &Value) -> Outcome {
     let created = weave_docker::post_to_default_host("/networks/create", request).await;
 
     created.map_err(|error| {
+        // Docker asks a plugin only once what it can do.
+        let is_stale = error
+            .to_string()
+            .contains("does not implement the requested driver");
+        let advice = if is_stale {
+            ". Restart Docker, which remembers an earlier plugin"
+        } else {
+            ""
+        };
         failure!(
-            "Docker cannot create the network {}: {error}",
+            "Docker cannot create the network {}: {error}{advice}",
             request["Name"]
         )
     })
