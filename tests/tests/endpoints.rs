@@ -479,6 +479,19 @@ fn limit_outlasts_restart(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) 
     Ok(())
 }
 
+/// Returns a container's address. On one of Docker's networks, it has a new one after each restart.
+fn current_address(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) -> Result<Ipv4Addr> {
+    if !matches!(subject.method, AttachMethod::Plugin | AttachMethod::Connect) {
+        return Ok(subject.address);
+    }
+
+    let inspect = "inspect --format {{.NetworkSettings.Networks.weave.IPAddress}}";
+    Ok(site
+        .docker(&format!("{inspect} {}", subject.names[0]))?
+        .trim()
+        .parse()?)
+}
+
 fn choices_outlast_restart(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) -> Result<()> {
     let name = &subject.names[0];
     site.weave(&format!("dns-add {name} -h kept"))?.ok()?;
@@ -495,14 +508,12 @@ fn choices_outlast_restart(site: &RuntimeHost<'_>, subject: &ContainerUnderTest)
         _ => drop(site.docker(&format!("restart --time=0 {name}"))?),
     }
 
+    let address = current_address(site, subject)?;
     wait_for("the choices", LIMIT, || {
-        let (names, links) = (
-            site.dns_names_at(subject.address)?,
-            site.host().sh("ip -o link")?,
-        );
+        let (names, links) = (site.dns_names_at(address)?, site.host().sh("ip -o link")?);
         let port = links.lines().find(|line| {
             line.split([' ', '\\'])
-                .any(|word| word == subject.address.to_string())
+                .any(|word| word == address.to_string())
         });
         ensure!(
             port.is_some_and(|port| port.contains("+192.0.2.0/24")),
@@ -514,7 +525,7 @@ fn choices_outlast_restart(site: &RuntimeHost<'_>, subject: &ContainerUnderTest)
 }
 
 fn removal_leaves_nothing(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) -> Result<()> {
-    let name = &subject.names[0];
+    let (name, address) = (&subject.names[0], current_address(site, subject)?);
     if matches!(
         subject.method,
         AttachMethod::Plugin | AttachMethod::Connect | AttachMethod::Cni | AttachMethod::Netavark
@@ -538,8 +549,8 @@ fn removal_leaves_nothing(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) 
 
     wait_for("the release", LIMIT, || {
         let all = site.engine().owned()? + &site.weave("ps")?.ok()?;
-        ensure!(!all.contains(&format!("{}/", subject.address)), "{all}");
-        Ok(site.dns_names_at(subject.address)?.is_empty().then_some(()))
+        ensure!(!all.contains(&format!("{address}/")), "{all}");
+        Ok(site.dns_names_at(address)?.is_empty().then_some(()))
     })?;
 
     if let Some(own) = &subject.own {
