@@ -37,6 +37,11 @@ fn has_open_vswitch(host: &Host) -> bool {
 /// each.
 fn launch(lab: &Lab) -> Result<Vec<Endpoint>> {
     lab.launch_all(&[])?;
+    attach_on_fast_path(lab)
+}
+
+/// Attaches a container on each host, and waits until all reach each other on the fast path.
+fn attach_on_fast_path(lab: &Lab) -> Result<Vec<Endpoint>> {
     let ends = attach_all(lab)?;
     for pair in lab.hosts().windows(2) {
         wait_overlay(&pair[0], &pair[1], "fastdp")?;
@@ -268,7 +273,9 @@ fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
         .host_underlay(1, Underlay::Ipv4)
         .host_underlay(3, Underlay::Ipv6);
     plan.test("ovs-relay", |lab: &Lab| {
-        let ends = launch(lab)?;
+        // The lab's IPv6 addresses are public.
+        lab.launch_all(&["--no-password"])?;
+        let ends = attach_on_fast_path(lab)?;
         let (near, far) = first_and_last(&ends)?;
         let (first, middle) = (lab.host(1)?, lab.host(2)?);
 
