@@ -300,8 +300,8 @@ fn labels_still_count_after_the_image_is_rebuilt() {
     Plan::mesh(1).test("pol-rebuilt", |lab| {
         let host = lab.host(1)?;
         let mut engine = Engine::start(host)?;
-        // The containerd store forgets an image whose tag has moved on.
-        if engine.major_version()? >= 28 {
+        let has_containerd_store = engine.major_version()? >= 28;
+        if has_containerd_store {
             engine.stop_dockerd()?;
             engine.start_dockerd_with(&["--feature", "containerd-snapshotter=true"])?;
         }
@@ -317,6 +317,15 @@ fn labels_still_count_after_the_image_is_rebuilt() {
             json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]});
         apply(host, &[network_policy("db", "db", from_web)])?;
 
+        if has_containerd_store {
+            // A build makes that store forget the tag's previous image, which an import keeps.
+            let socket = directory(host)?.join("exec/containerd/containerd.sock");
+            engine.sh(&format!(
+                "ctr -a {} -n moby images rm docker.io/library/app:latest",
+                socket.display()
+            ))?;
+            engine.sh("! docker image inspect $(docker inspect -f '{{.Image}}' web)")?;
+        }
         import(&engine, "app", &["ENV VERSION=2"])?;
         for restart in ["docker restart web", "weave-ctl restart"] {
             engine.sh(restart)?;
