@@ -158,6 +158,21 @@ pub(crate) enum PluginRefusal {
     Interface(weave_endpoints::Error),
 }
 
+impl PluginRefusal {
+    /// Returns whether a later attempt may succeed. The text of such a refusal has the
+    /// [`UNAVAILABLE_CODE`].
+    fn is_temporary(&self) -> bool {
+        matches!(
+            self,
+            Self::NotRunning
+                | Self::TimedOut
+                | Self::Undescribed
+                | Self::NotNow(_)
+                | Self::StartLater(_)
+        )
+    }
+}
+
 impl From<weave_containers::StartRefusal> for PluginRefusal {
     fn from(refusal: weave_containers::StartRefusal) -> Self {
         match refusal {
@@ -197,6 +212,7 @@ mod tests {
                 needs_peer,
             });
             assert_eq!(refusal.to_string().contains(UNAVAILABLE_CODE), needs_peer);
+            assert_eq!(refusal.is_temporary(), needs_peer);
         }
     }
 }

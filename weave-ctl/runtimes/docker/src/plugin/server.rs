@@ -140,7 +140,7 @@ fn into_http_response<B: PluginBackend>(
             (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response()
         }
         Err(refusal) => {
-            if refusal.to_string().contains(super::UNAVAILABLE_CODE) {
+            if refusal.is_temporary() {
                 plugin.backlog.add_refusal();
             }
 

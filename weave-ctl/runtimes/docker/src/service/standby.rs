@@ -98,24 +98,33 @@ pub async fn container_losses(host: &EngineUrl, is_ours: impl Fn(Ipv4Addr) -> bo
     losses
 }
 
-/// Returns the name of a container, if it is one of Docker's.
+/// Inspects the container with this full ID. Returns `None` if it is not one of Docker's.
+async fn find_by_id(host: &EngineUrl, id: &str) -> Result<Option<DockerContainer>, ContainerError> {
+    if host.is_missing_socket() {
+        return Ok(None);
+    }
+
+    let found = lookup::find_at(host, id, None).await?;
+    Ok(found.filter(|container| container.id.as_str() == id))
+}
+
+/// Returns the name of a container, if Docker knows it.
 pub async fn name_of(host: &EngineUrl, id: &str) -> Option<String> {
-    let container = lookup::inspect_alone(host, id).await.ok()?;
-    (container.id.as_str() == id).then_some(container.name)
+    Some(find_by_id(host, id).await.ok()??.name)
 }
 
 /// Ends the restart policy of a container. Returns its name if it is one of Docker's and had one.
 ///
 /// # Errors
-/// If the engine refuses the change.
+/// If the engine does not answer, or refuses the change.
 pub async fn end_restarts(host: &EngineUrl, id: &str) -> Result<Option<String>, ContainerError> {
-    match lookup::inspect_alone(host, id).await {
-        Ok(container) if container.id.as_str() == id && container.has_restart_policy => {
-            lookup::disable_restarts(host, &container.id).await?;
-            Ok(Some(container.name))
-        }
-        _ => Ok(None),
-    }
+    let found = find_by_id(host, id).await?;
+    let Some(container) = found.filter(|container| container.has_restart_policy) else {
+        return Ok(None);
+    };
+
+    lookup::disable_restarts(host, &container.id).await?;
+    Ok(Some(container.name))
 }
 
 fn project_loss(container: &DockerContainer) -> Option<String> {
