@@ -8,7 +8,6 @@
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
-use serde_json::Value;
 use weave_mesh::crypto::Password;
 
 /// Defaults of Weave Net's daemon that are more restrictive than those of weave.
@@ -31,10 +30,41 @@ const LAYOUT: [&str; 3] = ["--host-root", "--datapath", DB_PREFIX];
 pub struct WeaveNetContainer {
     path: PathBuf,
     args: Vec<String>,
-    state: Value,
-    config: Value,
-    host_config: Value,
+    state: State,
+    config: Config,
+    host_config: HostConfig,
     mounts: Vec<Mount>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct State {
+    running: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Config {
+    /// Required, so that a missing field is not taken for a cluster without a password.
+    #[serde(deserialize_with = "Option::deserialize")]
+    env: Option<Vec<String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct HostConfig {
+    network_mode: String,
+    restart_policy: RestartPolicy,
+    memory: i64,
+    nano_cpus: i64,
+    cpu_shares: i64,
+    cpu_quota: i64,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RestartPolicy {
+    name: String,
 }
 
 #[derive(Deserialize)]
@@ -70,15 +100,14 @@ impl WeaveNetContainer {
     /// Returns whether Weave Net is running.
     #[must_use]
     pub fn is_running(&self) -> bool {
-        self.state["Running"] == true
+        self.state.running
     }
 
     /// Returns the password in the container's environment.
     #[must_use]
     pub fn password(&self) -> Option<Password> {
-        let mut variables = self.config["Env"].as_array()?.iter().rev();
-        let text =
-            variables.find_map(|variable| variable.as_str()?.strip_prefix("WEAVE_PASSWORD="))?;
+        let mut variables = self.config.env.as_ref()?.iter().rev();
+        let text = variables.find_map(|variable| variable.strip_prefix("WEAVE_PASSWORD="))?;
         (!text.is_empty()).then(|| Password::new(text.into()))
     }
 
@@ -91,7 +120,7 @@ impl WeaveNetContainer {
         if !self.path.ends_with("weaver") {
             return Err(UnsuitableContainer::OtherProgram);
         }
-        if self.host_config["NetworkMode"] != "host" {
+        if self.host_config.network_mode != "host" {
             return Err(UnsuitableContainer::OwnNetwork);
         }
 
@@ -125,10 +154,8 @@ impl WeaveNetContainer {
     /// Returns the settings that correspond to the options of `docker run`.
     fn docker_settings(&self) -> MigratedSettings {
         let mut settings = MigratedSettings::default();
-        if matches!(
-            self.host_config["RestartPolicy"]["Name"].as_str(),
-            Some("" | "no")
-        ) {
+        let config = &self.host_config;
+        if matches!(config.restart_policy.name.as_str(), "" | "no") {
             settings.args.push("--no-restart".to_owned());
             settings.notes.push(
                 "WARNING: Docker doesn't restart Weave Net here. If a service of yours launches it, disable that service, \
@@ -137,11 +164,13 @@ impl WeaveNetContainer {
             );
         }
 
-        for limit in ["Memory", "NanoCpus", "CpuShares", "CpuQuota"] {
-            if self.host_config[limit]
-                .as_u64()
-                .is_some_and(|value| value > 0)
-            {
+        for (limit, value) in [
+            ("Memory", config.memory),
+            ("NanoCpus", config.nano_cpus),
+            ("CpuShares", config.cpu_shares),
+            ("CpuQuota", config.cpu_quota),
+        ] {
+            if value > 0 {
                 settings.notes.push(format!(
                     "WARNING: the container's limit {limit} has no effect: set it with 'systemctl edit weave'."
                 ));

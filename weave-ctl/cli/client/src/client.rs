@@ -17,9 +17,10 @@ use hyper::Request;
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::net::{TcpStream, UnixStream};
 use weave_api_types::v1::{self, Method, Operation, Route};
-use weave_docker::http;
+use weave_http::client as http;
 use weave_os::stream::Stream;
 use weave_process::helper::STANDBY;
 use weave_process::lock::DaemonLock;
@@ -626,7 +627,14 @@ fn is_starting(answer: &Response) -> bool {
 /// Percent-encodes text for use as one segment of a URL path, or as a query or form value.
 #[must_use]
 pub fn segment(text: &str) -> String {
-    http::percent_encode(text, b"-_.~:")
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'_')
+        .remove(b'.')
+        .remove(b'~')
+        .remove(b':');
+
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
 
 fn form_body(form: &[(&str, &str)]) -> String {

@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
 use weave_config::{Layer, VARIABLES};
-use weave_docker::tls;
+use weave_docker_client::tls;
 use weave_mesh::crypto::Password;
 use weave_types::paths::{Paths, absolute};
 

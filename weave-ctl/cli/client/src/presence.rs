@@ -55,7 +55,7 @@ pub fn is_saved_file(path: &Path) -> bool {
 pub fn is_standby_file(path: &Path) -> bool {
     [STANDBY.pid_file, file_names::STANDBY_SOCKET]
         .into_iter()
-        .chain(weave_docker::service::standby::FILES)
+        .chain(file_names::DOCKER_FILES)
         .any(|name| path.ends_with(name))
 }
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
 use weave_api_types::Report;
 use weave_api_types::network::NetworkState;
 use weave_api_types::v1::networks::ReleaseNetwork;
+use weave_docker_client::networks::NewNetwork;
 use weave_types::network;
 
 use crate::networks::{HostNetworking, NetworkPlan, PlannedNetwork};
@@ -68,8 +68,8 @@ pub(crate) async fn describe_host(report: &Report) -> Result<HostNetworking, Fai
 
 /// A network that exists in the cluster and in Docker.
 pub(crate) struct ReadyNetwork {
-    /// Body of the request that creates it in Docker.
-    pub request: Value,
+    /// Request that creates it in Docker.
+    pub request: NewNetwork,
     pub warning: Option<String>,
 }
 

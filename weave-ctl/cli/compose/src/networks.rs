@@ -7,18 +7,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use weave_api_types::v1::networks::{CreateNetwork, CreatedNetwork};
-use weave_docker::plugin::network::named::bridge_options;
-use weave_docker::plugin::options::{MTU, STATIC_ADDRESSES, TRUSTED_INTERFACES};
+use weave_docker::named_network;
+use weave_docker::network_records::{MTU, STATIC_ADDRESSES, TRUSTED_INTERFACES};
+use weave_docker_client::networks::{BRIDGE, NewNetwork};
 use weave_types::address::Cidr;
 use weave_types::network::{self, NetworkName};
 
 use crate::project::{Network, Project, Services, join, quoted};
 use crate::{Failure, Outcome, checksum};
 
-/// Docker's driver for the networks on weave.
-const BRIDGE: &str = "bridge";
 /// Label of the networks that weave has created for a project, with a checksum of the project's
 /// settings for them.
 pub(crate) const SETTINGS_LABEL: &str = "works.weave.compose-settings";
@@ -343,63 +342,65 @@ impl PlannedNetwork {
         project: &Project,
         created: &CreatedNetwork,
         host: &HostNetworking,
-    ) -> Value {
-        let given = self.definition.ipam.config.first().unwrap_or(&Value::Null);
-        let mut subnets = vec![json!({
-            "Subnet": created.network.subnet,
-            "Gateway": created.network.gateway,
-            "IPRange": given["ip_range"],
-            "AuxiliaryAddresses": given["aux_addresses"],
-        })];
+    ) -> NewNetwork {
+        let mut request = named_network::request_for(created, &host.driver);
+        request.name.clone_from(&self.name);
+        request.internal = self.definition.internal;
+        request.options = self.driver_options(request.options, created);
 
         // Enable IPv6 only if the project asks for it. Docker would otherwise forward IPv6 clients
         // of a published port to the container's IPv6 address, where the service may not be
         // listening.
-        let ipv6 = created
-            .ipv6_subnet
-            .as_ref()
-            .filter(|_| self.definition.enable_ipv6);
-        subnets.extend(ipv6.map(|subnet| json!({"Subnet": subnet})));
+        if !self.definition.enable_ipv6 {
+            request.enable_ipv6 = Some(false);
+            request.ipam.subnets.truncate(1);
+        }
 
-        let mut labels = self.definition.labels.clone();
-        labels.insert(OWNER_LABEL.to_owned(), project.name.clone());
-        labels.insert(KEY_LABEL.to_owned(), self.key.clone());
-        labels.insert(SETTINGS_LABEL.to_owned(), self.settings());
+        if let Some(given) = self.definition.ipam.config.first()
+            && let Some(ipv4) = request.ipam.subnets.first_mut()
+        {
+            ipv4.range = given["ip_range"].as_str().map(str::to_owned);
+            ipv4.auxiliary = given["aux_addresses"].as_object().map(|named| {
+                let texts = named.iter().filter_map(|(name, address)| {
+                    Some((name.clone(), address.as_str()?.to_owned()))
+                });
+                texts.collect()
+            });
+        }
 
-        json!({
-            "Name": self.name,
-            "CheckDuplicate": true,
-            "Driver": BRIDGE,
-            "Internal": self.definition.internal,
-            "EnableIPv6": ipv6.is_some(),
-            "IPAM": {"Driver": host.driver, "Config": subnets},
-            "Options": self.driver_options(created),
-            "Labels": labels,
-        })
+        request.labels.clone_from(&self.definition.labels);
+        request.labels.extend([
+            (OWNER_LABEL.to_owned(), project.name.clone()),
+            (KEY_LABEL.to_owned(), self.key.clone()),
+            (SETTINGS_LABEL.to_owned(), self.settings()),
+        ]);
+
+        request
     }
 
-    /// Returns the user's driver options together with weave's. The user may lower the MTU, and
-    /// trust further interfaces.
-    fn driver_options(&self, created: &CreatedNetwork) -> Map<String, Value> {
+    /// Returns the user's driver options together with weave's `own`. The user may lower the MTU,
+    /// and trust further interfaces.
+    fn driver_options(
+        &self,
+        own: BTreeMap<String, String>,
+        created: &CreatedNetwork,
+    ) -> BTreeMap<String, String> {
         let given = &self.definition.driver_opts;
 
-        let mut options: Map<String, Value> = given
-            .iter()
-            .map(|(name, value)| (name.clone(), json!(value)))
-            .collect();
-        options.extend(bridge_options(created));
+        let mut options = given.clone();
+        options.extend(own);
 
         if let Some(mtu) = given.get(MTU)
             && mtu
                 .parse()
                 .is_ok_and(|mtu: u32| (1..created.mtu).contains(&mtu))
         {
-            options.insert(MTU.to_owned(), json!(mtu));
+            options.insert(MTU.to_owned(), mtu.clone());
         }
 
         if let Some(others) = given.get(TRUSTED_INTERFACES) {
             let all = format!("{others}:{}", created.weave_bridge);
-            options.insert(TRUSTED_INTERFACES.to_owned(), all.into());
+            options.insert(TRUSTED_INTERFACES.to_owned(), all);
         }
 
         options

@@ -78,7 +78,7 @@ fn docker_request(network: &str) -> Value {
         weave_bridge: "weave".to_owned(),
     };
 
-    plan.planned[0].docker_request(&project("", network), &created, &host())
+    json!(plan.planned[0].docker_request(&project("", network), &created, &host()))
 }
 
 /// Returns a project with one service, which has `settings` on the network `back`.

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
 use weave_docker::container::is_part_of_host;
+use weave_docker::placement::SERVICE_LABEL;
+use weave_docker_client::EngineUrl;
+use weave_docker_client::containers::{self, ContainerSummary, Mount, MountKind, Selection};
 use weave_doctor::facts::ServiceVolume;
 
 /// Time limit for Docker's answer.
@@ -12,38 +14,38 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Returns a volume for each running container of Compose that can write to one; nothing if Docker
 /// does not answer.
 pub(super) async fn find() -> Vec<ServiceVolume> {
-    let listed = weave_docker::get_from_default_host::<Vec<Value>>("/containers/json");
+    let engine = EngineUrl::from_environment();
+    let listed = containers::list(&engine, Selection::Running);
+
     match tokio::time::timeout(TIMEOUT, listed).await {
         Ok(Ok(containers)) => containers.iter().filter_map(volume_of).collect(),
         _ => Vec::new(),
     }
 }
 
-fn volume_of(container: &Value) -> Option<ServiceVolume> {
-    let labels = &container["Labels"];
-    if labels["weave.volumes"] == "ignore" {
+fn volume_of(container: &ContainerSummary) -> Option<ServiceVolume> {
+    let labels = &container.labels;
+    if labels
+        .get("weave.volumes")
+        .is_some_and(|value| value == "ignore")
+    {
         return None;
     }
 
-    let writable = container["Mounts"]
-        .as_array()?
-        .iter()
-        .filter(|mount| mount["RW"] == true);
+    let writable = container.mounts.iter().filter(|mount| mount.is_writable);
     Some(ServiceVolume {
-        container_id: container["Id"].as_str()?.to_owned(),
-        service: labels["com.docker.compose.service"].as_str()?.to_owned(),
+        container_id: container.id.to_string(),
+        service: labels.get(SERVICE_LABEL)?.clone(),
         volume: writable.filter_map(local_data).min()?.to_owned(),
     })
 }
 
 /// Returns the name or path of a mount if it stores persistent data that is local to this host.
-fn local_data(mount: &Value) -> Option<&str> {
-    match mount["Type"].as_str()? {
-        "bind" => mount["Source"]
-            .as_str()
-            .filter(|path| !is_part_of_host(path)),
-        "volume" if mount["Driver"] == "local" => {
-            mount["Name"].as_str().filter(|name| !is_anonymous(name))
+fn local_data(mount: &Mount) -> Option<&str> {
+    match mount.kind {
+        MountKind::Bind => mount.source.to_str().filter(|path| !is_part_of_host(path)),
+        MountKind::Volume if mount.driver == "local" => {
+            mount.volume.as_deref().filter(|name| !is_anonymous(name))
         }
         _ => None,
     }
@@ -55,8 +57,9 @@ fn is_anonymous(name: &str) -> bool {
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -66,7 +69,7 @@ mod tests {
 
     #[test]
     fn only_writable_lasting_data_count() {
-        for (mount, counts) in [
+        for (mut mount, counts) in [
             (volume("shop_data"), true),
             (volume(&"a".repeat(64)), false),
             (
@@ -82,10 +85,17 @@ mod tests {
                 false,
             ),
         ] {
-            let mut container = json!({"Id": "1", "Labels": {"com.docker.compose.service": "db"}, "Mounts": [mount]});
-            assert_eq!(volume_of(&container).is_some(), counts, "{container}");
+            mount["Destination"] = json!("/data");
+            let mut container: ContainerSummary = serde_json::from_value(json!({
+                "Id": "1", "Names": ["/db"], "ImageID": "i", "State": "running", "Mounts": [mount],
+                "Labels": {"com.docker.compose.service": "db"}, "NetworkSettings": {"Networks": {}},
+            }))
+            .unwrap();
+            assert_eq!(volume_of(&container).is_some(), counts, "{mount}");
 
-            container["Labels"]["weave.volumes"] = json!("ignore");
+            container
+                .labels
+                .insert("weave.volumes".to_owned(), "ignore".to_owned());
             assert_eq!(volume_of(&container), None);
         }
     }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use weave_compat::data::ExportedStateFile;
 use weave_docker::plugin::record::PluginRecord;
-use weave_docker::{DockerError, EngineUrl, copy_into, has_container};
+use weave_docker_client::containers::{self, copy_into};
+use weave_docker_client::{DockerError, EngineUrl};
 use weave_host_net::migration::{self, WeaveNetMode};
 use weave_host_net::pair;
 use weave_netlink::{NetError, Netlink};
@@ -33,7 +34,7 @@ pub(super) enum ExportDestination {
 /// Returns the engine of the last daemon, if it has the [`DATA_CONTAINER`].
 async fn engine_with_data(record: &PluginRecord) -> Result<Option<&EngineUrl>, DockerError> {
     let docker = record.engine()?;
-    Ok(has_container(docker, DATA_CONTAINER)
+    Ok(containers::exists(docker, DATA_CONTAINER)
         .await?
         .then_some(docker))
 }

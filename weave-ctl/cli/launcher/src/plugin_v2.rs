@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use serde::Deserialize;
 use weave_docker::service::RESTART_SENTINEL;
+use weave_docker_client::EngineUrl;
+use weave_docker_client::system::{self, EngineInfo, Swarm};
 use weave_http::CONTROL_SOCKET;
 use weave_membership::roster::token::is_address;
 
@@ -39,40 +40,16 @@ enum PluginStart {
     Again,
 }
 
-/// Part of the response to Docker's `GET /info`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct DockerSwarmInfo {
-    name: String,
-    swarm: Swarm,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Swarm {
-    node_addr: String,
-    remote_managers: Option<Vec<SwarmManager>>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct SwarmManager {
-    addr: String,
-}
-
-impl DockerSwarmInfo {
-    /// Addresses of the swarm's managers on other hosts.
-    fn peers(&self) -> Vec<String> {
-        self.swarm
-            .remote_managers
-            .iter()
-            .flatten()
-            .filter_map(|manager| manager.addr.rsplit_once(':').map(|(host, _)| host))
-            .map(|host| host.trim_matches(['[', ']']))
-            .filter(|host| *host != self.swarm.node_addr && is_address(host))
-            .map(str::to_owned)
-            .collect()
-    }
+/// Returns the addresses of the swarm's managers on other hosts.
+fn peers(swarm: &Swarm) -> Vec<String> {
+    swarm
+        .remote_managers
+        .iter()
+        .filter_map(|manager| manager.addr.rsplit_once(':').map(|(host, _)| host))
+        .map(|host| host.trim_matches(['[', ']']))
+        .filter(|host| *host != swarm.node_addr && is_address(host))
+        .map(str::to_owned)
+        .collect()
 }
 
 pub(crate) fn launch() -> Outcome {
@@ -93,7 +70,7 @@ pub(crate) fn launch() -> Outcome {
     let info = block_on(async {
         check_routes(&range, HostStanding::of(&paths)).await?;
         if start == PluginStart::Again {
-            Ok(Some(DockerSwarmInfo::default()))
+            Ok(Some(EngineInfo::default()))
         } else {
             Ok(info().await)
         }
@@ -134,9 +111,9 @@ fn mount_proc_sys(root: &Path) {
     }
 }
 
-async fn info() -> Option<DockerSwarmInfo> {
+async fn info() -> Option<EngineInfo> {
     let response =
-        tokio::time::timeout(TIMEOUT, weave_docker::get_from_default_host("/info")).await;
+        tokio::time::timeout(TIMEOUT, system::info(&EngineUrl::from_environment())).await;
     let why = match response {
         Ok(Ok(info)) => return Some(info),
         Ok(Err(why)) => why.to_string(),
@@ -153,7 +130,7 @@ fn arguments(
     root: &Path,
     range: &str,
     start: PluginStart,
-    info: &DockerSwarmInfo,
+    info: &EngineInfo,
     lookup: impl Fn(&str) -> Option<String>,
 ) -> Vec<String> {
     let nickname = std::fs::read_to_string(root.join("etc/hostname")).unwrap_or_default();
@@ -198,7 +175,7 @@ fn arguments(
             .split_whitespace()
             .map(str::to_owned),
     );
-    args.extend(info.peers());
+    args.extend(peers(&info.swarm));
     args
 }
 
@@ -224,7 +201,7 @@ mod tests {
     #[test]
     fn arguments_for_the_daemon() {
         // Response of Docker 20.10 on a worker.
-        let info: DockerSwarmInfo = serde_json::from_value(json!({"Name": "h2", "Swarm": {"NodeAddr": "172.30.0.2",
+        let info: EngineInfo = serde_json::from_value(json!({"ID": "e", "DockerRootDir": "/d", "Name": "h2", "Swarm": {"NodeAddr": "172.30.0.2",
             "RemoteManagers": [{"NodeID": "x", "Addr": "172.30.0.1:2377"}, {"NodeID": "y", "Addr": "172.30.0.2:2377"}]}}))
         .unwrap();
         let root = Path::new("/nowhere");
@@ -245,14 +222,13 @@ mod tests {
             root,
             "10.40.0.0/16",
             PluginStart::Again,
-            &DockerSwarmInfo::default(),
+            &EngineInfo::default(),
             |_| None,
         )
         .join(" ");
         assert!(restarted.ends_with(" --no-dns --resume"), "{restarted}");
 
-        let none: DockerSwarmInfo =
-            serde_json::from_value(json!({"Swarm": {"RemoteManagers": null}})).unwrap();
-        assert!(none.peers().is_empty());
+        let none: Swarm = serde_json::from_value(json!({"RemoteManagers": null})).unwrap();
+        assert!(peers(&none).is_empty());
     }
 }

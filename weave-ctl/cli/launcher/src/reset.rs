@@ -15,7 +15,7 @@ use weave_client::presence::{has_data, is_standby_file, our_files};
 use weave_container_net::container::Container;
 use weave_container_net::restricted;
 use weave_daemon::standby;
-use weave_docker::plugin::network::KeepFor;
+use weave_docker::network::KeepFor;
 use weave_docker::plugin::record::{PluginRecord, is_in_use};
 use weave_docker::wait_directories::WaitDirectories;
 use weave_firewall::gateway;

@@ -16,11 +16,11 @@ use weave_client::output::wording;
 use weave_client::presence;
 use weave_client::within;
 use weave_daemon::standby;
-use weave_docker::options::{MESH_SOCKET, SOCKET};
-use weave_docker::plugin::network::{
+use weave_docker::network::{
     self, ConnectedContainer, KeepFor, NAME, NetworkLock, RemovedDockerNetwork,
 };
-use weave_docker::plugin::options::{DockerNetworkStore, FILE_NAME};
+use weave_docker::network_records::DockerNetworkStore;
+use weave_docker::options::{MESH_SOCKET, SOCKET};
 use weave_docker::plugin::record::PluginRecord;
 use weave_docker::{DEFAULT_HOST, DockerError, EngineUrl};
 use weave_doctor::{HostFacts, joining};
@@ -323,7 +323,11 @@ async fn remove_all_networks(env: &Env) -> Option<NetworkLock> {
     }
 
     let lock = tokio::time::timeout(STOP_TIMEOUT, lock_network(&env.paths.run_dir)).await;
-    let networks = DockerNetworkStore::load(env.paths.data_dir.join(FILE_NAME));
+    let networks = DockerNetworkStore::load(
+        env.paths
+            .data_dir
+            .join(weave_types::file_names::DOCKER_NETWORKS),
+    );
     for id in networks.ids() {
         // Package scripts discard standard error, so all messages go to standard output.
         match network::remove_by_force(&docker, &id).await {

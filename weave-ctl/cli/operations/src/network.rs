@@ -4,7 +4,7 @@
 use weave_api_types::network::NetworkState;
 use weave_api_types::v1::networks::{CreateNetwork, ListNetworks, NetworkInfo, RemoveNetwork};
 use weave_docker::EngineUrl;
-use weave_docker::plugin::network::named::{self, ExistingDockerNetwork};
+use weave_docker::named_network::{self, ExistingDockerNetwork};
 use weave_docker::plugin::record::PluginRecord;
 use weave_types::network::NetworkName;
 
@@ -36,7 +36,7 @@ async fn look_up(name: &NetworkName, env: &Env) -> Result<InDocker, Failure> {
         return Ok(InDocker::Unavailable);
     }
 
-    Ok(match named::find(&plugin, name.as_str()).await {
+    Ok(match named_network::find(&plugin, name.as_str()).await {
         Ok(None) => InDocker::Missing(plugin),
         Ok(Some(existing)) => match existing.mismatch(&plugin) {
             Some(why) => InDocker::Foreign(why),
@@ -89,7 +89,7 @@ pub async fn create(request: &CreateNetwork, env: &Env) -> Result<NetworkInfo, F
     }
 
     if let InDocker::Missing(plugin) = &in_docker
-        && let Err(error) = named::create(plugin, &created).await
+        && let Err(error) = named_network::create(plugin, &created).await
     {
         // Check again before failing, because a concurrent command may have created the network.
         let now = look_up(name, env).await?;

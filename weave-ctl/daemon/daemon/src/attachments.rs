@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use tokio::time::timeout;
-use weave_docker::EngineUrl;
+use weave_docker_client::containers::{self, Selection};
+use weave_docker_client::{EngineUrl, Filter};
 use weave_endpoints::{Endpoints, Record};
 use weave_inspect::messages::{ContainerState, Wanted};
 use weave_inspect::{Attachment, Attachments};
@@ -81,12 +82,11 @@ async fn ids_matching(
         return Vec::new();
     };
 
-    let ids = timeout(
-        TIMEOUT,
-        weave_docker::container::ids_matching(docker, key, value),
-    )
-    .await;
-    ids.ok().and_then(Result::ok).unwrap_or_default()
+    let selection = Selection::Matching(Filter { key, value });
+    match timeout(TIMEOUT, containers::ids(docker, selection)).await {
+        Ok(Ok(ids)) => ids.iter().map(ToString::to_string).collect(),
+        _ => Vec::new(),
+    }
 }
 
 /// Describes a container. `paused` and `unhealthy` list the IDs that Docker reports in these

@@ -5,8 +5,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use weave_http::client::TransportError;
+
 use crate::DockerError;
-use crate::http::TransportError;
 
 /// Timeout for the API of an engine that does not send events yet.
 const SILENCE_LIMIT: Duration = Duration::from_secs(3);

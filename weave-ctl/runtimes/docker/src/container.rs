@@ -11,7 +11,7 @@ use weave_policy::workload::COMPOSE_SERVICE;
 
 use crate::DockerContainer;
 use crate::inspect::NetworkEndpoint;
-pub use crate::lookup::{ids_matching, resolve};
+pub use crate::lookup::resolve;
 
 /// Returns whether the source of a bind mount is something that every host has, and not an
 /// application's data.
@@ -168,10 +168,7 @@ impl DockerContainer {
                 .collect(),
             links: links(endpoint.links.as_deref().unwrap_or_default()),
             is_weave,
-            has_gateway: endpoint
-                .gateway
-                .as_ref()
-                .is_some_and(|gateway| !gateway.is_empty()),
+            has_gateway: endpoint.gateway.is_some(),
             priority: endpoint.gw_priority.unwrap_or_default(),
         }
     }

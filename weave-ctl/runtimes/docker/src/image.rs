@@ -13,7 +13,8 @@ use weave_host_net::bandwidth::{BandwidthLimits, InvalidLimit};
 use weave_types::sources::{self, InvalidSources, Sources};
 
 use crate::DockerContainer;
-use crate::proxy::rules::VARIABLE;
+use crate::labels::BoundedLabels;
+use crate::weave_cidr::VARIABLE;
 
 /// Label with which the operator declares that the image's labels are trusted, if set to `true`.
 const TRUST: &str = "weave.trust-image";
@@ -27,25 +28,20 @@ const SET_BY_COMPOSE: [&str; 3] = ["project", "service", "version"];
 const RATE: &str = "weave.rate";
 const BURST: &str = "weave.burst";
 
-/// Relevant part of the response to `GET /images/ID/json`.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct ImageResponse<C> {
-    pub(crate) config: Option<C>,
-}
-
 /// An `ImageConfig` whose labels are deserialized with the same size limits as a container's.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct BoundedImageConfig {
-    #[serde(deserialize_with = "crate::labels::bounded")]
-    labels: Option<std::collections::BTreeMap<String, String>>,
+    labels: Option<BoundedLabels>,
     env: Option<Vec<String>>,
 }
 
 impl From<BoundedImageConfig> for ImageConfig {
     fn from(BoundedImageConfig { labels, env }: BoundedImageConfig) -> Self {
-        Self { labels, env }
+        Self {
+            labels: labels.map(|labels| labels.0),
+            env,
+        }
     }
 }
 

@@ -1,24 +1,21 @@
-//! `DockerContainer` is weave's view of a container, parsed from the Docker engine's response to
-//! `GET /containers/ID/json`. The private types below mirror the parts of that JSON that weave
-//! uses.
-//!
-//! Every field but the ID may be missing or null, so that older and newer engines, and compatible
-//! ones such as Podman, can all be read.
+//! `DockerContainer` is weave's view of a container, made from the Docker engine's description.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
-use std::str::FromStr;
 
 use nix::sys::signal::Signal;
-use serde::de::IgnoredAny;
-use serde::{Deserialize, Deserializer};
-use serde_json::Value;
-use weave_containers::{ContainerId, DockerNetworkId, EndpointId, ImageConfig};
+use serde::Deserialize;
+use weave_containers::{ContainerId, ImageConfig};
+pub(crate) use weave_docker_client::containers::NetworkEndpoint;
+use weave_docker_client::containers::{
+    ContainerDetails, ContainerPrivileges, HealthStatus, Mount, MountKind, PortBinding, PortMap,
+    RestartMode, StopSignal, StringOrList,
+};
 use weave_policy::published::PublishedPort;
 
-use crate::proxy::rules::{self, NotAttached, WeaveCidr};
-use crate::sandbox::ContainerPrivileges;
+use crate::labels::BoundedLabels;
+use crate::weave_cidr::{self, NotAttached, WeaveCidr};
 
 /// Directory in containers at which the wait program is mounted (control.md 4.4).
 pub(crate) const WAIT_MOUNT: &str = "/w";
@@ -28,11 +25,11 @@ pub(crate) const WAIT_PROGRAM: &str = "/w/w";
 
 /// Container that the Docker engine has described.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(from = "InspectResponse")]
+#[serde(from = "ContainerDetails<BoundedLabels>")]
 pub struct DockerContainer {
     /// Full ID, 64 hexadecimal digits.
     pub id: ContainerId,
-    /// Name without its leading slash; empty if the engine gives none.
+    /// Name without its leading slash.
     pub name: String,
     /// Labels of the container and its image; see [`Self::inherited_labels`].
     pub labels: BTreeMap<String, String>,
@@ -87,77 +84,6 @@ pub struct DockerContainer {
     pub(crate) published: Vec<PublishedPort>,
 }
 
-/// Endpoint of a container on one Docker network.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct NetworkEndpoint {
-    /// `None` until Docker has created the endpoint.
-    #[serde(rename = "EndpointID", with = "crate::empty_as_none")]
-    pub(crate) id: Option<EndpointId>,
-    /// `None` before the container's first start.
-    #[serde(rename = "NetworkID", with = "crate::empty_as_none")]
-    pub(crate) network_id: Option<DockerNetworkId>,
-    pub(crate) aliases: Option<Vec<String>>,
-    /// All names for Docker's own DNS server (since API 1.44).
-    #[serde(rename = "DNSNames")]
-    pub(crate) dns_names: Option<Vec<String>>,
-    /// Values of `--link`, as `container:alias`.
-    pub(crate) links: Option<Vec<String>>,
-    pub(crate) gateway: Option<String>,
-    /// Value of `gw-priority` (since API 1.48).
-    pub(crate) gw_priority: Option<i64>,
-    pub(crate) mac_address: Option<String>,
-    /// MAC address that the user has chosen. It appears only in the engine's files, since Docker
-    /// 25, and not in the API.
-    pub(crate) desired_mac_address: Option<String>,
-    /// Name of the network.
-    #[serde(skip)]
-    pub(crate) network: String,
-    #[serde(rename = "IPAddress", deserialize_with = "address_if_valid")]
-    pub(crate) address: Option<Ipv4Addr>,
-    #[serde(rename = "GlobalIPv6Address", deserialize_with = "address_if_valid")]
-    pub(crate) ipv6_address: Option<IpAddr>,
-    #[serde(rename = "IPAMConfig")]
-    pub(crate) given: Option<GivenAddresses>,
-}
-
-/// Reads an address. Docker writes an empty string or null for none.
-fn address_if_valid<'de, T: FromStr, D: Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Option<T>, D::Error> {
-    let text = Option::<String>::deserialize(deserializer)?;
-    Ok(text.and_then(|text| text.parse().ok()))
-}
-
-impl NetworkEndpoint {
-    /// Returns whether this is an endpoint of the network with this ID and name. Before a
-    /// container's first start, Docker only records what the user typed, which may be the name or a
-    /// prefix of the ID.
-    pub(crate) fn is_on(&self, id: &DockerNetworkId, name: &str) -> bool {
-        self.network_id.as_ref() == Some(id)
-            || self.network == name
-            || (!self.network.is_empty() && id.as_str().starts_with(&self.network))
-    }
-
-    pub(crate) fn mac(&self) -> Option<weave_netlink::Mac> {
-        weave_netlink::parse_mac(self.mac_address.as_deref()?)
-    }
-
-    /// Returns whether the user has chosen the IPv4 address.
-    pub(crate) fn has_fixed_address(&self) -> bool {
-        let given = self.given.as_ref().and_then(|given| given.ipv4.as_ref());
-
-        given.is_some_and(|address| !address.is_empty())
-    }
-}
-
-/// Addresses of `--ip` and `--ip6`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-pub(crate) struct GivenAddresses {
-    #[serde(rename = "IPv4Address")]
-    pub(crate) ipv4: Option<String>,
-}
-
 impl DockerContainer {
     /// True if the container was created through the Docker API proxy. The entrypoint alone is no
     /// evidence, because an image could join the network by choosing it.
@@ -197,7 +123,7 @@ impl DockerContainer {
     /// True unless the container was created with `WEAVE_DNS=none`.
     #[must_use]
     pub(crate) fn wants_dns(&self) -> bool {
-        rules::wants_dns(&self.env)
+        weave_cidr::wants_dns(&self.env)
     }
 
     /// Returns the addresses that `WEAVE_CIDR` asks for.
@@ -208,160 +134,57 @@ impl DockerContainer {
         &self,
         default_ipalloc: bool,
     ) -> Result<WeaveCidr, NotAttached> {
-        rules::requested_addresses(&self.network_mode, &self.env, default_ipalloc)
+        weave_cidr::requested_addresses(&self.network_mode, &self.env, default_ipalloc)
     }
 }
 
-/// The engine's JSON description of a container. Old engines list `volumes`, and newer ones
-/// `mounts`.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct InspectResponse {
-    id: ContainerId,
-    #[serde(default)]
-    name: String,
-    #[serde(default)]
-    image: String,
-    #[serde(default)]
-    state: InspectedState,
-    #[serde(default)]
-    config: Config,
-    #[serde(default)]
-    host_config: HostConfig,
-    #[serde(default)]
-    hosts_path: String,
-    #[serde(default)]
-    resolv_conf_path: String,
-    #[serde(default)]
-    network_settings: NetworkSettings,
-    #[serde(default)]
-    mounts: Option<Vec<InspectedMount>>,
-    #[serde(default)]
-    volumes: Option<BTreeMap<String, IgnoredAny>>,
-}
+/// Returns the ports that a container publishes. If it isn't running yet, these are the requested
+/// ones, because its policy rules must be ready before Docker binds the ports.
+fn published_ports(details: &ContainerDetails<BoundedLabels>) -> Vec<PublishedPort> {
+    if details.state.running && !details.state.restarting {
+        return frontends(&details.network_settings.ports);
+    }
 
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "PascalCase", default)]
-struct InspectedState {
-    running: bool,
-    restarting: bool,
-    paused: bool,
-    pid: i64,
-    health: Option<InspectedHealth>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "PascalCase", default)]
-struct InspectedHealth {
-    status: String,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "PascalCase", default)]
-struct Config {
-    hostname: String,
-    domainname: String,
-    mac_address: Option<String>,
-    stop_signal: Option<Value>,
-    stop_timeout: Option<i64>,
-    env: Option<Vec<String>>,
-    #[serde(deserialize_with = "crate::labels::bounded")]
-    labels: Option<BTreeMap<String, String>>,
-    exposed_ports: Option<BTreeMap<String, IgnoredAny>>,
-    /// Old images have a single string.
-    entrypoint: Option<StringOrList>,
-}
-
-/// String or list of strings.
-#[derive(Deserialize)]
-#[serde(untagged)]
-pub(crate) enum StringOrList {
-    One(String),
-    Several(Vec<String>),
-}
-
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "PascalCase", default)]
-struct HostConfig {
-    extra_hosts: Option<Vec<String>>,
-    dns: Option<Vec<String>>,
-    network_mode: Option<String>,
-    restart_policy: Option<RestartPolicy>,
-    port_bindings: Option<PortMap>,
-    publish_all_ports: bool,
-    #[serde(flatten)]
-    privileges: ContainerPrivileges,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct RestartPolicy {
-    name: String,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "PascalCase", default)]
-struct NetworkSettings {
-    networks: Option<BTreeMap<String, Option<NetworkEndpoint>>>,
-    ports: Option<PortMap>,
-    sandbox_key: String,
-}
-
-/// Bindings by `PORT/PROTOCOL`.
-#[derive(Deserialize, Default)]
-struct PortMap(BTreeMap<String, Option<Vec<PortBinding>>>);
-
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "PascalCase", default)]
-struct PortBinding {
-    /// Empty for all addresses of both families.
-    host_ip: String,
-    /// Port number on the host. It doesn't parse as a number until Docker has chosen one.
-    host_port: String,
-}
-
-impl PortMap {
-    fn published(&self) -> Vec<PublishedPort> {
-        let mut all = Vec::new();
-
-        for (target, bindings) in &self.0 {
-            for binding in bindings.iter().flatten() {
-                let Ok(target) = target.parse() else { continue };
-                let number = binding.host_port.parse().unwrap_or(PublishedPort::PENDING);
-                let addresses: Vec<IpAddr> = match binding.host_ip.parse() {
-                    Ok(address) => vec![address],
-                    Err(_) => vec![Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()],
-                };
-                all.extend(addresses.into_iter().map(|ip| PublishedPort {
-                    frontend: (ip, number).into(),
-                    target,
-                }));
-            }
+    let mut ports = details.host_config.port_bindings.clone();
+    if details.host_config.publish_all_ports {
+        for target in details.config.exposed_ports.keys() {
+            let chosen_by_docker = Some(vec![PortBinding::default()]);
+            ports.entry(target.clone()).or_insert(chosen_by_docker);
         }
-
-        all
     }
+    frontends(&ports)
 }
 
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "PascalCase", default)]
-struct InspectedMount {
-    destination: String,
-    r#type: String,
-    #[serde(rename = "RW")]
-    is_writable: bool,
+fn frontends(ports: &PortMap) -> Vec<PublishedPort> {
+    let mut all = Vec::new();
+
+    for (target, bindings) in ports {
+        for binding in bindings.iter().flatten() {
+            let Ok(target) = target.parse() else { continue };
+            let number = binding.host_port.parse().unwrap_or(PublishedPort::PENDING);
+            let addresses: Vec<IpAddr> = match binding.host_ip {
+                Some(address) => vec![address],
+                None => vec![Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()],
+            };
+            all.extend(addresses.into_iter().map(|ip| PublishedPort {
+                frontend: (ip, number).into(),
+                target,
+            }));
+        }
+    }
+
+    all
 }
 
-/// Returns the number of a signal that is given as `3`, `quit`, `SIGQUIT` or `SIGRTMIN+3`.
-fn signal_number(signal: &Value) -> Option<i32> {
+fn signal_number(signal: &StopSignal) -> Option<i32> {
     /// Docker's number for `SIGRTMIN`, whatever the C library.
     const RTMIN: i32 = 34;
 
-    let Some(text) = signal.as_str() else {
-        return signal.as_i64()?.try_into().ok();
+    let text = match signal {
+        StopSignal::Number(number) => return Some(*number),
+        StopSignal::Text(text) => text.to_ascii_uppercase(),
     };
 
-    let text = text.to_ascii_uppercase();
     let name = text.trim_start_matches("SIG");
     if let Some(offset) = name.strip_prefix("RTMIN") {
         return RTMIN.checked_add(offset.parse().unwrap_or(0));
@@ -373,115 +196,65 @@ fn signal_number(signal: &Value) -> Option<i32> {
     }
 }
 
-fn non_empty(text: String) -> Option<String> {
-    Some(text).filter(|text| !text.is_empty())
+/// Returns whether this is the directory of the wait program. A writable volume doesn't count,
+/// because an image can declare one itself.
+fn is_wait_mount(mount: &Mount) -> bool {
+    mount.destination == WAIT_MOUNT && !(mount.kind == MountKind::Volume && mount.is_writable)
 }
 
-fn absolute_path(text: String) -> Option<PathBuf> {
-    Some(PathBuf::from(text)).filter(|path| path.is_absolute())
-}
+impl From<ContainerDetails<BoundedLabels>> for DockerContainer {
+    fn from(details: ContainerDetails<BoundedLabels>) -> Self {
+        let name = details.name().to_owned();
+        let published = published_ports(&details);
+        let (state, config, host_config) = (details.state, details.config, details.host_config);
 
-impl InspectResponse {
-    /// Returns whether the directory of the wait program is mounted. A writable volume doesn't
-    /// count, because an image can declare one itself.
-    fn has_wait_mount(&self) -> bool {
-        let is_mounted = self.mounts.iter().flatten().any(|mount| {
-            mount.destination == WAIT_MOUNT && !(mount.r#type == "volume" && mount.is_writable)
+        let endpoints = details.network_settings.endpoints;
+        let has_chosen_mac = config.mac_address.is_some()
+            || endpoints
+                .iter()
+                .any(|endpoint| endpoint.desired_mac_address.is_some());
+
+        let is_unlisted = name.ends_with(crate::placement::UNLISTED_SUFFIX);
+        let is_unhealthy = state.health.is_some_and(|health| {
+            matches!(
+                health.status,
+                HealthStatus::Starting | HealthStatus::Unhealthy
+            )
         });
-        is_mounted
-            || self
-                .volumes
-                .as_ref()
-                .is_some_and(|volumes| volumes.contains_key(WAIT_MOUNT))
-    }
-
-    /// Takes the container's port bindings. If it isn't running yet, these are the requested
-    /// bindings, because its policy rules must be ready before Docker binds the ports.
-    fn take_ports(&mut self) -> PortMap {
-        if self.state.running && !self.state.restarting {
-            return self.network_settings.ports.take().unwrap_or_default();
-        }
-
-        let mut ports = self.host_config.port_bindings.take().unwrap_or_default();
-        if self.host_config.publish_all_ports {
-            for target in self
-                .config
-                .exposed_ports
-                .take()
-                .unwrap_or_default()
-                .into_keys()
-            {
-                let chosen_by_docker = Some(vec![PortBinding::default()]);
-                ports.0.entry(target).or_insert(chosen_by_docker);
-            }
-        }
-        ports
-    }
-}
-
-impl From<InspectResponse> for DockerContainer {
-    fn from(mut wire: InspectResponse) -> Self {
-        let has_wait_mount = wire.has_wait_mount();
-        let ports = wire.take_ports();
-
-        let networks = wire.network_settings.networks.into_iter().flatten();
-        let endpoints: Vec<NetworkEndpoint> = networks
-            .filter_map(|(network, endpoint)| {
-                Some(NetworkEndpoint {
-                    network,
-                    ..endpoint?
-                })
-            })
-            .collect();
-
-        let desired_macs = endpoints
-            .iter()
-            .map(|endpoint| &endpoint.desired_mac_address);
-        let has_chosen_mac = desired_macs
-            .chain([&wire.config.mac_address])
-            .any(|mac| mac.as_ref().is_some_and(|mac| !mac.is_empty()));
-
-        let health = wire.state.health.unwrap_or_default().status;
-        let is_unlisted = wire.name.ends_with(crate::placement::UNLISTED_SUFFIX);
-        let stop_signal = wire.config.stop_signal.as_ref().and_then(signal_number);
+        let stop_signal = config.stop_signal.as_ref().and_then(signal_number);
 
         Self {
-            id: wire.id,
-            name: wire.name.trim_start_matches('/').to_owned(),
-            labels: wire.config.labels.unwrap_or_default(),
-            image_id: wire.image,
-            published: ports.published(),
-            netns_path: wire.network_settings.sandbox_key,
+            id: details.id,
+            name,
+            labels: config.labels.0,
+            image_id: details.image_id,
+            published,
+            netns_path: details.network_settings.sandbox_key,
             image: None,
-            running: wire.state.running && !wire.state.restarting,
-            is_unready: is_unlisted
-                || wire.state.paused
-                || matches!(health.as_str(), "starting" | "unhealthy"),
+            running: state.running && !state.restarting,
+            is_unready: is_unlisted || state.paused || is_unhealthy,
             stop_signal: stop_signal.unwrap_or(libc::SIGTERM),
             // A negative timeout means no limit.
-            stop_timeout: u64::try_from(wire.config.stop_timeout.unwrap_or(0)).unwrap_or(u64::MAX),
-            pid: u32::try_from(wire.state.pid).ok().filter(|pid| *pid != 0),
-            hostname: non_empty(wire.config.hostname),
-            domain: non_empty(wire.config.domainname),
-            hosts_file: absolute_path(wire.hosts_path),
-            resolv_conf: absolute_path(wire.resolv_conf_path),
+            stop_timeout: u64::try_from(config.stop_timeout.unwrap_or(0)).unwrap_or(u64::MAX),
+            pid: Some(state.pid).filter(|pid| *pid != 0),
+            hostname: config.hostname,
+            domain: config.domainname,
+            hosts_file: details.hosts_path.filter(|path| path.is_absolute()),
+            resolv_conf: details.resolv_conf_path.filter(|path| path.is_absolute()),
             directory: None,
-            extra_hosts: wire.host_config.extra_hosts.unwrap_or_default(),
-            dns: wire.host_config.dns.unwrap_or_default(),
-            network_mode: wire.host_config.network_mode.unwrap_or_default(),
-            has_restart_policy: wire
-                .host_config
-                .restart_policy
-                .is_some_and(|policy| !matches!(policy.name.as_str(), "" | "no")),
-            is_restarting: wire.state.restarting,
-            privileges: wire.host_config.privileges,
-            env: wire.config.env.unwrap_or_default(),
-            entrypoint: match wire.config.entrypoint {
+            extra_hosts: host_config.extra_hosts,
+            dns: host_config.dns,
+            network_mode: host_config.network_mode,
+            has_restart_policy: host_config.restart_policy.mode != RestartMode::No,
+            is_restarting: state.restarting,
+            privileges: host_config.privileges,
+            env: config.env,
+            entrypoint: match config.entrypoint {
                 Some(StringOrList::Several(args)) => args,
                 Some(StringOrList::One(program_path)) => vec![program_path],
                 None => Vec::new(),
             },
-            has_wait_mount,
+            has_wait_mount: details.mounts.iter().any(is_wait_mount),
             endpoints,
             has_chosen_mac,
         }
@@ -490,8 +263,44 @@ impl From<InspectResponse> for DockerContainer {
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
-mod tests {
+pub(crate) mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
+
+    /// Returns the engine's description of a stopped container, with these fields in place of its
+    /// own.
+    pub(crate) fn inspection(changes: Value) -> Value {
+        let mut whole = json!({
+            "Id": "abc", "Name": "/web", "Image": "sha256:0", "RestartCount": 0, "Mounts": [],
+            "HostnamePath": "", "HostsPath": "", "ResolvConfPath": "",
+            "State": {"Running": false, "Restarting": false, "Paused": false, "Pid": 0, "ExitCode": 0},
+            "Config": {"Hostname": "", "Domainname": "", "Labels": null, "Env": null},
+            "HostConfig": {
+                "NetworkMode": "default", "RestartPolicy": {"Name": ""}, "PortBindings": null,
+                "PublishAllPorts": false, "Privileged": false, "CapAdd": null, "CapDrop": null, "PidMode": "",
+            },
+            "NetworkSettings": {"Networks": null, "Ports": null, "SandboxKey": ""},
+        });
+        merge(&mut whole, changes);
+        whole
+    }
+
+    fn merge(whole: &mut Value, changes: Value) {
+        match changes {
+            Value::Object(fields) if whole.is_object() => {
+                for (name, value) in fields {
+                    merge(&mut whole[name], value);
+                }
+            }
+            value => *whole = value,
+        }
+    }
+
+    /// Parses an [`inspection`].
+    pub(crate) fn container(changes: Value) -> DockerContainer {
+        serde_json::from_value(inspection(changes)).unwrap()
+    }
 
     #[test]
     fn fqdn_needs_a_host_and_a_domain() {
@@ -504,56 +313,57 @@ mod tests {
             ("", "weave.local", None),
             ("", "", None),
         ] {
-            let container = DockerContainer {
-                hostname: non_empty(hostname.to_owned()),
-                domain: non_empty(domain.to_owned()),
-                ..DockerContainer::default()
-            };
+            let container =
+                container(json!({"Config": {"Hostname": hostname, "Domainname": domain}}));
             assert_eq!(container.fqdn().as_deref(), fqdn, "{hostname:?} {domain:?}");
         }
     }
 
     #[test]
     fn wait_program_and_its_mount_are_recognised() {
-        let text = r#"{"Id":"a","Config":{"Hostname":"h","Entrypoint":["/w/w","x"],"Env":["WEAVE_CIDR=none"]},
-            "HostConfig":{"NetworkMode":"default"},"Mounts":[{"Type":"bind","Destination":"/w"}],"Other":[1]}"#;
-        let container: DockerContainer = serde_json::from_str(text).unwrap();
+        for (kind, is_writable, counts) in [
+            ("bind", false, true),
+            ("volume", false, true),
+            ("volume", true, false),
+        ] {
+            let container = container(json!({
+                "Config": {"Entrypoint": ["/w/w", "x"]},
+                "Mounts": [{"Type": kind, "Destination": "/w", "RW": is_writable}],
+            }));
 
-        assert!(container.uses_wait_program() && container.has_wait_mount);
-        assert_eq!(container.hostname.as_deref(), Some("h"));
-        assert_eq!(
-            container.requested_addresses(true).unwrap_err(),
-            NotAttached::Disabled
-        );
-
-        let old = r#"{"Id":"a","Config":{"Entrypoint":null,"Env":null},"HostConfig":{},"Volumes":{"/w":"/x"}}"#;
-        let old: DockerContainer = serde_json::from_str(old).unwrap();
-        assert!(
-            !old.uses_wait_program() && old.has_wait_mount && old.requested_addresses(true).is_ok()
-        );
-
-        let none: DockerContainer =
-            serde_json::from_str(r#"{"Id":"a","Volumes":null,"Mounts":[]}"#).unwrap();
-        assert!(!none.has_wait_mount && none.requested_addresses(false).is_err());
+            assert!(container.uses_wait_program());
+            assert_eq!(container.waits_for_weave(), counts, "{kind} {is_writable}");
+        }
     }
 
     #[test]
     fn exposed_ports_are_pending_before_the_start_if_all_are_to_be_published() {
         for publishes_all in [false, true] {
-            let text = format!(
-                r#"{{"Id":"a","Config":{{"ExposedPorts":{{"80/tcp":{{}}}}}},"HostConfig":{{"PublishAllPorts":{publishes_all}}}}}"#
-            );
-            let container: DockerContainer = serde_json::from_str(&text).unwrap();
+            let container = container(json!({
+                "Config": {"ExposedPorts": {"80/tcp": {}}},
+                "HostConfig": {"PublishAllPorts": publishes_all},
+            }));
 
             let is_pending = |port: &PublishedPort| port.is_pending() && port.target.number == 80;
             assert_eq!(container.published.iter().any(is_pending), publishes_all);
         }
     }
 
+    /// Each would pass for a harmless value: stopped, no sandbox, unprivileged, or on no network.
     #[test]
-    fn a_container_without_networks_has_no_endpoints() {
-        let text = r#"{"Id":"a","Name":"/x","NetworkSettings":{"Networks":null}}"#;
-        let container: DockerContainer = serde_json::from_str(text).unwrap();
-        assert!(container.endpoints.is_empty() && container.name == "x");
+    fn a_description_without_a_deciding_field_is_refused() {
+        for (object, field) in [
+            ("State", "Running"),
+            ("Config", "Labels"),
+            ("HostConfig", "Privileged"),
+            ("HostConfig", "NetworkMode"),
+            ("NetworkSettings", "Networks"),
+        ] {
+            let mut partial = inspection(json!({}));
+            partial[object].as_object_mut().unwrap().remove(field);
+
+            let parsed = serde_json::from_value::<DockerContainer>(partial);
+            assert!(parsed.is_err(), "{field}");
+        }
     }
 }

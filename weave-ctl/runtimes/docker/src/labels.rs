@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use serde::Deserializer;
 use serde::de::{MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
 use weave_policy::sandbox;
 use weave_policy::workload::{MAX_LABELS, check_key};
 
@@ -17,29 +17,27 @@ const MAX_OTHER_KEY: usize = 256;
 /// Maximum number of such labels that are kept.
 const MAX_OTHER_LABELS: usize = 64;
 
-/// Labels by their keys; `None` for JSON's null.
-type Labels = Option<BTreeMap<String, String>>;
+/// Labels, with at most one more than a container may have. That extra label lets network policy
+/// notice the excess, and deny the container's traffic.
+#[derive(Default)]
+pub(crate) struct BoundedLabels(pub(crate) BTreeMap<String, String>);
 
-/// Deserializes labels, keeping at most one more than a container may have. That extra label lets
-/// network policy notice the excess, and deny the container's traffic.
-pub(crate) fn bounded<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Labels, D::Error> {
-    deserializer.deserialize_any(BoundedLabels)
+impl<'de> Deserialize<'de> for BoundedLabels {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(LabelVisitor)
+    }
 }
 
-struct BoundedLabels;
+struct LabelVisitor;
 
-impl<'de> Visitor<'de> for BoundedLabels {
-    type Value = Labels;
+impl<'de> Visitor<'de> for LabelVisitor {
+    type Value = BoundedLabels;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("labels")
     }
 
-    fn visit_unit<E>(self) -> Result<Labels, E> {
-        Ok(None)
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Labels, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<BoundedLabels, A::Error> {
         let mut selectable = BTreeMap::new();
         let mut others = BTreeMap::new();
 
@@ -56,7 +54,7 @@ impl<'de> Visitor<'de> for BoundedLabels {
         }
 
         selectable.append(&mut others);
-        Ok(Some(selectable))
+        Ok(BoundedLabels(selectable))
     }
 }
 
@@ -76,7 +74,7 @@ mod tests {
         }
         flood.insert(sandbox::LABEL.to_owned(), "ü".repeat(MAX_VALUE).into());
 
-        let labels = bounded(Value::Object(flood)).unwrap().unwrap();
+        let BoundedLabels(labels) = serde_json::from_value(Value::Object(flood)).unwrap();
 
         assert_eq!(labels.len(), MAX_LABELS + 2 + MAX_OTHER_LABELS);
         assert_eq!(labels[sandbox::LABEL].len(), MAX_VALUE);

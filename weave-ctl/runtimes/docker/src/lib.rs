@@ -2,39 +2,37 @@
 //! `plugin`, through the API `proxy`, or with `weave attach`. The crate follows the engine's
 //! events, inspects each container as a `DockerContainer`, and translates that into the record of
 //! its interface. `service` starts these parts in the daemon.
+//!
+//! `service` imports `plugin` and `proxy`, and those import `lifecycle`. The other modules are
+//! shared by these four. Requests to the engine are in `weave-docker-client`.
 #![forbid(unsafe_code)]
 
 mod availability;
-mod client;
 pub mod container;
+mod container_dns;
 mod empty_as_none;
-pub mod engine;
-mod events;
-pub mod http;
 mod image;
 mod inspect;
 mod internals;
 mod labels;
 mod lifecycle;
+mod listen_address;
 mod lookup;
+pub mod named_network;
+pub mod network;
+pub mod network_records;
 pub mod options;
 pub mod placement;
 pub mod plugin;
 pub mod proxy;
 mod sandbox;
 pub mod service;
-pub mod tls;
 pub mod wait_directories;
+mod weave_cidr;
 
-pub use client::{
-    ContainerAction, DEFAULT_HOST, DockerError, act_on_container, copy_into, has_container,
-    inspect_container,
-};
-pub use engine::{EngineUrl, NoEngine};
 pub use inspect::DockerContainer;
-pub use lookup::{
-    delete_from_default_host, get_from_default_host, has_ended, post_to_default_host,
-};
+pub use lookup::has_ended;
+pub use weave_docker_client::{DEFAULT_HOST, DockerError, EngineUrl, NoEngine};
 
 /// Sanitizes the text of an error. Docker's client prints it verbatim, and parts of it may come
 /// from an untrusted image.

@@ -1,21 +1,19 @@
-//! Queries to the Docker engine: state and description of containers.
-//!
-//! Most functions take the address of the engine; the others use `DOCKER_HOST` or the default
-//! socket. This module also has the few requests that change a container, such as killing it.
+//! Queries to the Docker engine that yield a [`DockerContainer`], and the requests that end a
+//! container's run.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hyper::Method;
-use serde::Deserialize;
-use serde_json::Value;
+use serde::de::IgnoredAny;
 use weave_container_net::ContainerError;
-use weave_containers::{ContainerId, ContainerList};
+use weave_containers::{ContainerId, ContainerList, ImageConfig};
+use weave_docker_client::containers::{
+    self, ContainerAction, ContainerDetails, ContainerSummary, Selection,
+};
+use weave_docker_client::images;
 
-use super::client::{self, DockerError, default_host};
-use super::image::{BoundedImageConfig, ImageResponse};
-use super::inspect::DockerContainer;
-use crate::{EngineUrl, NoEngine};
+use crate::image::BoundedImageConfig;
+use crate::labels::BoundedLabels;
+use crate::{DockerContainer, DockerError, EngineUrl, NoEngine};
 
 /// State of a container, as the Docker engine reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,83 +28,13 @@ pub enum ContainerState {
     Unknown,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ContainerSummary {
-    id: ContainerId,
-    names: Option<Vec<String>>,
-    #[serde(default, deserialize_with = "crate::labels::bounded")]
-    labels: Option<BTreeMap<String, String>>,
-    #[serde(rename = "ImageID")]
-    image_id: Option<String>,
-    state: Option<String>,
-    #[serde(default)]
-    network_settings: Value,
-}
-
-impl ContainerSummary {
-    fn is_running(&self) -> bool {
-        matches!(self.state.as_deref(), Some("running" | "paused"))
-    }
-}
-
 /// Inspects a container by name, ID or beginning of its ID, at `DOCKER_HOST` or the default socket.
 ///
 /// # Errors
 /// [`ContainerError::Inspect`] if there is no such container, or the engine refuses;
 /// [`ContainerError::NoDocker`] if it is unreachable.
 pub async fn resolve(name_or_id: &str) -> Result<DockerContainer, ContainerError> {
-    resolve_at(&default_host(), name_or_id).await
-}
-
-/// Sends a GET request to the engine at `DOCKER_HOST` or the default socket. `path` starts after
-/// the API version.
-///
-/// # Errors
-/// The engine's message, or the reason why there is no answer.
-pub async fn get_from_default_host<T: serde::de::DeserializeOwned>(
-    path: &str,
-) -> Result<T, DockerError> {
-    client::get(&default_host(), path).await
-}
-
-/// Like [`get_from_default_host`], for a POST request whose response doesn't matter.
-///
-/// # Errors
-/// The engine's message, or the reason why there is no answer.
-pub async fn post_to_default_host(path: &str, body: &Value) -> Result<(), DockerError> {
-    client::send(&default_host(), Method::POST, path, Some(body)).await
-}
-
-/// Like [`get_from_default_host`], for a DELETE request.
-///
-/// # Errors
-/// The engine's message, or the reason why there is no answer.
-pub async fn delete_from_default_host(path: &str) -> Result<(), DockerError> {
-    client::send(&default_host(), Method::DELETE, path, None).await
-}
-
-/// Returns the IDs of the running containers that match a filter of `docker ps`, such as `status`
-/// and `paused`.
-///
-/// # Errors
-/// The engine's message, or the reason why there is no answer.
-pub async fn ids_matching(
-    host: &EngineUrl,
-    key: &str,
-    value: &str,
-) -> Result<Vec<String>, DockerError> {
-    #[derive(serde::Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct ListedContainerId {
-        id: String,
-    }
-
-    let filters = crate::http::percent_encode(&serde_json::json!({key: [value]}).to_string(), b"");
-    let listed: Vec<ListedContainerId> =
-        client::get(host, &format!("/containers/json?filters={filters}")).await?;
-
-    Ok(listed.into_iter().map(|container| container.id).collect())
+    resolve_at(&EngineUrl::from_environment(), name_or_id).await
 }
 
 /// True if the engine at `host` says that the container does not exist or does not run; false if
@@ -118,18 +46,20 @@ pub async fn has_ended(host: &EngineUrl, name_or_id: &str) -> bool {
 
 /// Returns the state of a container at the engine `host`.
 pub async fn container_state(host: &EngineUrl, name_or_id: &str) -> ContainerState {
-    match inspect_alone(host, name_or_id).await {
-        Ok(found) if found.running => ContainerState::Running(found.pid.unwrap_or_default()),
-        Ok(_) => ContainerState::Stopped,
-        Err(DockerError::NotFound(_)) => ContainerState::Missing,
-        Err(DockerError::Refused(_) | DockerError::Unreachable(_)) => ContainerState::Unknown,
+    match containers::find::<ContainerDetails<IgnoredAny>>(host, name_or_id).await {
+        Ok(Some(ContainerDetails { state, .. })) if state.running && !state.restarting => {
+            ContainerState::Running(state.pid)
+        }
+        Ok(Some(_)) => ContainerState::Stopped,
+        Ok(None) => ContainerState::Missing,
+        Err(_) => ContainerState::Unknown,
     }
 }
 
 /// Kills a container through the engine, after which Docker's restart policy does not start the
 /// container again.
 pub(crate) async fn kill(host: &EngineUrl, id: &ContainerId) -> Result<(), ContainerError> {
-    let killed = client::send(host, Method::POST, &format!("/containers/{id}/kill"), None).await;
+    let killed = containers::act(host, id.as_str(), ContainerAction::Kill).await;
     killed.map_err(|failure| inspect_error(host, id.as_str(), failure))
 }
 
@@ -141,79 +71,72 @@ pub(crate) async fn disable_restarts(
     const ATTEMPTS: usize = 40;
     const INTERVAL: Duration = Duration::from_millis(250);
 
-    let path = format!("/containers/{id}/update");
-    let update = serde_json::json!({"RestartPolicy": {"Name": "no"}});
-
     // Retry, because Docker refuses the update until it has noticed that the container's process
     // has exited.
     for _ in 1..ATTEMPTS {
-        match client::send(host, Method::POST, &path, Some(&update)).await {
+        match containers::disable_restarts(host, id).await {
+            Err(DockerError::Refused(_))
+                if container_state(host, id.as_str()).await == ContainerState::Missing =>
+            {
+                return Ok(());
+            }
             Err(DockerError::Refused(_)) => tokio::time::sleep(INTERVAL).await,
             result => return result.map_err(|failure| inspect_error(host, id.as_str(), failure)),
         }
     }
 
-    let updated = client::send(host, Method::POST, &path, Some(&update)).await;
+    let updated = containers::disable_restarts(host, id).await;
     updated.map_err(|failure| inspect_error(host, id.as_str(), failure))
 }
 
-/// Inspects a container and its image. An image that the engine does not describe, for example a
-/// deleted one, stays unknown.
-pub(crate) async fn inspect(
+/// Returns the settings of an image, or `None` if the engine no longer has it.
+pub(crate) async fn image_config(
     host: &EngineUrl,
-    name_or_id: &str,
-) -> Result<DockerContainer, DockerError> {
-    with_image(Some(host), inspect_alone(host, name_or_id).await?).await
+    id: &str,
+) -> Result<Option<ImageConfig>, DockerError> {
+    let image = images::find::<BoundedImageConfig>(host, id).await?;
+
+    Ok(image.map(|image| image.config.into()))
 }
 
 /// Adds the settings of a container's image, if the container may have inherited anything from it.
+/// An image that the engine does not describe, for example a deleted one, stays unknown.
 pub(crate) async fn with_image(
     host: Option<&EngineUrl>,
     mut container: DockerContainer,
 ) -> Result<DockerContainer, DockerError> {
-    if container.may_inherit() && container.image.is_none() {
-        match client::get::<ImageResponse<BoundedImageConfig>>(
-            host.ok_or(NoEngine)?,
-            &format!("/images/{}/json", container.image_id),
-        )
-        .await
-        {
-            Ok(image) => container.image = Some(image.config.unwrap_or_default().into()),
-            Err(DockerError::NotFound(why) | DockerError::Refused(why)) => {
-                let name = &container.name;
-                tracing::warn!(
-                    error = %why,
-                    container = %name,
-                    "a container's labels grant nothing, because its image cannot be inspected"
-                );
-            }
-            Err(failure) => return Err(failure),
+    if !container.may_inherit() || container.image.is_some() {
+        return Ok(container);
+    }
+
+    let why = match image_config(host.ok_or(NoEngine)?, &container.image_id).await {
+        Ok(Some(image)) => {
+            container.image = Some(image);
+            return Ok(container);
         }
-    }
+        Ok(None) => "the image no longer exists".to_owned(),
+        // The containerd image store lastingly refuses an image whose contents are incomplete. Its
+        // container must still be attached, with the least rights.
+        Err(DockerError::Refused(why)) => why,
+        Err(failure) => return Err(failure),
+    };
 
+    tracing::warn!(
+        error = %why,
+        container = %container.name,
+        "a container's labels grant nothing, because its image cannot be inspected"
+    );
     Ok(container)
-}
-
-/// Inspects a container. The name becomes part of a URL, so characters that Docker does not allow
-/// in names are refused.
-pub(crate) async fn inspect_alone(
-    host: &EngineUrl,
-    name_or_id: &str,
-) -> Result<DockerContainer, DockerError> {
-    let is_plain = name_or_id
-        .bytes()
-        .all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
-    if name_or_id.bytes().all(|b| b == b'.') || !is_plain {
-        return Err(DockerError::NotFound("no such container".to_owned()));
-    }
-
-    client::get(host, &format!("/containers/{name_or_id}/json")).await
 }
 
 /// Inspects a container at the engine `host`.
 async fn resolve_at(host: &EngineUrl, name_or_id: &str) -> Result<DockerContainer, ContainerError> {
-    let found = inspect(host, name_or_id).await;
-    found.map_err(|failure| inspect_error(host, name_or_id, failure))
+    let found = find_at(host, name_or_id, None).await?;
+
+    found.ok_or_else(|| ContainerError::Inspect {
+        name: name_or_id.to_owned(),
+        reason: format!("No such container: {name_or_id}"),
+    })
 }
 
 /// Inspects a container at the engine `host`, and its image unless its settings are given. Returns
@@ -225,56 +148,48 @@ async fn resolve_at(host: &EngineUrl, name_or_id: &str) -> Result<DockerContaine
 pub(crate) async fn find_at(
     host: &EngineUrl,
     name_or_id: &str,
-    image: Option<weave_containers::ImageConfig>,
+    image: Option<ImageConfig>,
 ) -> Result<Option<DockerContainer>, ContainerError> {
     let found = async {
-        let found = inspect_alone(host, name_or_id).await?;
-        with_image(Some(host), DockerContainer { image, ..found }).await
+        let Some(found) = containers::find(host, name_or_id).await? else {
+            return Ok(None);
+        };
+        let found = with_image(Some(host), DockerContainer { image, ..found });
+        found.await.map(Some)
     };
 
-    match found.await {
-        Ok(found) => Ok(Some(found)),
-        Err(DockerError::NotFound(_)) => Ok(None),
-        Err(failure) => Err(inspect_error(host, name_or_id, failure)),
-    }
+    let found = found.await;
+    found.map_err(|failure| inspect_error(host, name_or_id, failure))
 }
 
 fn inspect_error(host: &EngineUrl, name_or_id: &str, failure: DockerError) -> ContainerError {
+    let reason = failure.to_string();
+
     match failure {
-        DockerError::NotFound(reason) | DockerError::Refused(reason) => ContainerError::Inspect {
+        DockerError::Refused(_) | DockerError::Invalid(_) => ContainerError::Inspect {
             name: name_or_id.to_owned(),
             reason,
         },
-        DockerError::Unreachable(error) => ContainerError::NoDocker {
+        DockerError::Unreachable(_) => ContainerError::NoDocker {
             host: host.to_string(),
-            reason: error.to_string(),
+            reason,
         },
     }
 }
 
-/// Containers to list.
-pub(crate) enum ContainerSelection {
-    Running,
-    All,
-}
-
-/// Returns the full IDs of the selected containers at the engine `host`.
-pub(crate) async fn list(
-    host: &EngineUrl,
-    selection: ContainerSelection,
-) -> Result<Vec<ContainerId>, DockerError> {
-    let all = matches!(selection, ContainerSelection::All);
-    let found: Vec<ContainerSummary> =
-        client::get(host, &format!("/containers/json?all={all}")).await?;
-    Ok(found.into_iter().map(|container| container.id).collect())
+/// Returns the error for a container that cannot be inspected, because the daemon has no engine.
+pub(crate) fn no_engine(error: NoEngine) -> ContainerError {
+    ContainerError::NoDocker {
+        host: "any address".to_owned(),
+        reason: error.to_string(),
+    }
 }
 
 /// Returns all containers of the engine at `host`.
 pub(crate) async fn list_by_state(host: &EngineUrl) -> Result<ContainerList, DockerError> {
-    let all: Vec<ContainerSummary> = client::get(host, "/containers/json?all=true").await?;
     let mut list = ContainerList::default();
 
-    for container in all {
+    for container in containers::list::<IgnoredAny>(host, Selection::All).await? {
         if container.is_running() {
             list.running.insert(container.id);
         } else {
@@ -288,37 +203,27 @@ pub(crate) async fn list_by_state(host: &EngineUrl) -> Result<ContainerList, Doc
 /// Returns the ID, name and labels of the containers that aren't running. Unlike an inspection,
 /// this also works for containers that the engine has locked because it is starting them.
 pub(crate) async fn list_stopped(host: &EngineUrl) -> Result<Vec<DockerContainer>, DockerError> {
-    list_stopped_on(host, |_| true).await
+    list_stopped_if(host, |_| true).await
 }
 
-/// Like [`list_stopped`], for the containers whose `NetworkSettings.Networks` are accepted by
-/// `is_wanted`.
-pub(crate) async fn list_stopped_on(
+/// Like [`list_stopped`], for the containers that `is_wanted` accepts.
+pub(crate) async fn list_stopped_if(
     host: &EngineUrl,
-    is_wanted: impl Fn(&Value) -> bool,
+    is_wanted: impl Fn(&ContainerSummary<BoundedLabels>) -> bool,
 ) -> Result<Vec<DockerContainer>, DockerError> {
-    let mut all: Vec<ContainerSummary> = client::get(host, "/containers/json?all=true").await?;
-    all.retain(|container| is_wanted(&container.network_settings["Networks"]));
-    all.retain(|container| !container.is_running());
+    let mut all = containers::list(host, Selection::All).await?;
+    all.retain(|container| !container.is_running() && is_wanted(container));
 
     Ok(all.into_iter().map(describe_summary).collect())
 }
 
 /// Describes a container by the few fields that the engine's list has.
-fn describe_summary(summary: ContainerSummary) -> DockerContainer {
-    // The list also contains link names such as `/web/db`. The container's own name has no second
-    // slash.
-    let names = summary.names.unwrap_or_default();
-    let name = names
-        .iter()
-        .map(|name| name.trim_start_matches('/'))
-        .find(|name| !name.contains('/'));
-
+fn describe_summary(summary: ContainerSummary<BoundedLabels>) -> DockerContainer {
     DockerContainer {
-        name: name.unwrap_or_default().to_owned(),
+        name: summary.name().to_owned(),
         id: summary.id,
-        labels: summary.labels.unwrap_or_default(),
-        image_id: summary.image_id.unwrap_or_default(),
+        labels: summary.labels.0,
+        image_id: summary.image_id,
         ..DockerContainer::default()
     }
 }
@@ -354,15 +259,13 @@ mod tests {
                     return (StatusCode::NOT_FOUND, Json(text)).into_response();
                 }
             };
-            Json(answer).into_response()
+            Json(crate::inspect::tests::inspection(answer)).into_response()
         };
 
         let ping = ([("Api-Version", "1.41")], "OK");
-        let list = Json(json!([{"Id": "a".repeat(64)}, {"Id": "b".repeat(64)}]));
         let router = Router::new()
             .route("/_ping", get(ping))
-            .route("/v1.41/containers/{name}/json", get(inspect))
-            .route("/v1.41/containers/json", get(list));
+            .route("/v1.41/containers/{name}/json", get(inspect));
 
         let socket = directory.join("docker.sock");
         let listener = tokio::net::UnixListener::bind(&socket).unwrap();
@@ -403,14 +306,6 @@ mod tests {
         assert_eq!((done.running, done.pid, &done.domain), (false, None, &None));
         assert!(!done.uses_wait_program() && done.entrypoint == ["sh"]);
 
-        assert_eq!(
-            list(&host, ContainerSelection::Running)
-                .await
-                .unwrap()
-                .len(),
-            2
-        );
-
         for (name, gone) in [
             ("web", false),
             ("again", true),
@@ -431,7 +326,7 @@ mod tests {
             ),
             (
                 "a/../b",
-                "unable to inspect container a/../b: no such container",
+                "unable to inspect container a/../b: No such container: a/../b",
             ),
         ] {
             assert_eq!(resolve_at(&host, name).await.unwrap_err().to_string(), text);

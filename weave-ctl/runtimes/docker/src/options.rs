@@ -2,15 +2,35 @@
 
 use std::path::{Path, PathBuf};
 
-use regex::Regex;
+use weave_docker_client::tls::TlsOptions;
+use weave_types::paths::Paths;
 
-use crate::proxy::{HostnameRules, ListenAddress};
-use crate::tls::TlsOptions;
+use crate::EngineUrl;
+use crate::listen_address::ListenAddress;
 
 /// Default name of the socket of the driver `weave`, in Docker's directory for plugins.
 pub const SOCKET: &str = "weave.sock";
 /// Default name of the socket of the driver `weavemesh`.
 pub const MESH_SOCKET: &str = "weavemesh.sock";
+
+/// Launch options that concern Docker.
+#[derive(Clone, Debug)]
+pub struct DockerSettings {
+    /// Address of the Docker engine; `None` if Docker is not used.
+    pub api: Option<EngineUrl>,
+    /// Network plugins; `None` if they are disabled.
+    pub plugin: Option<PluginOptions>,
+    /// API proxy, and options for the containers that it attaches.
+    pub proxy: ProxyOptions,
+    /// Name of Docker's bridge.
+    pub bridge: String,
+    /// Whether a supervisor restarts the daemon.
+    pub managed: bool,
+    /// Whether a standby process keeps the containers' DNS sockets when the daemon ends.
+    pub standby: bool,
+    /// Directories for state and run-time files.
+    pub paths: Paths,
+}
 
 /// Options of the Docker network plugins.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,18 +92,4 @@ pub struct ProxyOptions {
     pub dns: bool,
     /// Messages to show to the user.
     pub notes: Vec<String>,
-}
-
-impl ProxyOptions {
-    /// Returns the rules for host names of containers.
-    ///
-    /// # Errors
-    /// Fails if the regular expression is invalid, which the command line has already ruled out.
-    pub(crate) fn hostname_rules(&self) -> Result<HostnameRules, regex::Error> {
-        Ok(HostnameRules {
-            label: self.hostname_label.clone(),
-            pattern: Regex::new(&self.hostname_match)?,
-            replacement: self.hostname_replacement.clone(),
-        })
-    }
 }

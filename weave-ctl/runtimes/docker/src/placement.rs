@@ -7,12 +7,10 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use hyper::Method;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use weave_docker_client::networks::{self, NewNetwork};
 
-use crate::http::percent_encode;
-use crate::{DockerContainer, DockerError, EngineUrl, client};
+use crate::{DockerContainer, EngineUrl};
 
 /// Labels that Compose gives to containers. The first is also on its networks and volumes.
 pub const PROJECT_LABEL: &str = "com.docker.compose.project";
@@ -39,8 +37,8 @@ pub struct SavedPlacement {
     pub allowed: BTreeSet<String>,
     /// Names and aliases of all services, wherever they run.
     pub names: Vec<String>,
-    /// Bodies of the requests that have created the project's networks in Docker.
-    pub network_requests: Vec<Value>,
+    /// Requests that have created the project's networks in Docker.
+    pub network_requests: Vec<NewNetwork>,
 }
 
 /// Returns the directory that has one directory for each project.
@@ -83,18 +81,14 @@ impl SavedPlacement {
 pub(crate) async fn restore_networks(engine: EngineUrl) {
     let projects = std::fs::read_dir(root()).into_iter().flatten().flatten();
     let placements = projects.filter_map(|entry| SavedPlacement::read(entry.file_name().to_str()?));
-    let requests: Vec<Value> = placements
+    let requests: Vec<NewNetwork> = placements
         .flat_map(|placement| placement.network_requests)
         .collect();
 
     for request in requests {
-        let name = request["Name"].as_str().unwrap_or_default();
-        let path = format!("/networks/{}", percent_encode(name, b""));
-
-        let restored = match client::get::<Value>(&engine, &path).await {
-            Err(DockerError::NotFound(_)) => {
-                client::send(&engine, Method::POST, "/networks/create", Some(&request)).await
-            }
+        let name = &request.name;
+        let restored = match networks::find(&engine, name).await {
+            Ok(None) => networks::create(&engine, &request).await,
             found => found.map(drop),
         };
         if let Err(error) = restored {

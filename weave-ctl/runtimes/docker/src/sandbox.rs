@@ -1,75 +1,56 @@
 //! Checks whether weave can confine a container with the label `weave.egress`.
 
-use serde::Deserialize;
 use weave_containers::SandboxObstacle;
+use weave_docker_client::containers::ContainerPrivileges;
 
 use crate::DockerContainer;
 
 /// OCI runtimes, besides runc and its wrappers, whose containers use the host kernel's network
 /// stack. `oci` is podman's name for its default runtime.
-const NATIVE_RUNTIMES: [&str; 5] = ["", "crun", "youki", "nvidia", "oci"];
+const NATIVE_RUNTIMES: [&str; 4] = ["crun", "youki", "nvidia", "oci"];
 
-/// Fields of `HostConfig` that say what a container's processes may do.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct ContainerPrivileges {
-    privileged: bool,
-    cap_add: Option<Vec<String>>,
-    cap_drop: Option<Vec<String>>,
-    pid_mode: Option<String>,
-    runtime: Option<String>,
+/// Returns whether a container has a capability, by the rules of Docker's `TweakCapabilities`.
+/// `is_default` is true for a capability that Docker grants by default.
+fn has_capability(privileges: &ContainerPrivileges, capability: &str, is_default: bool) -> bool {
+    let is_dropped = lists(&privileges.cap_drop, capability);
+
+    if lists(&privileges.cap_add, "ALL") {
+        return !is_dropped;
+    }
+
+    lists(&privileges.cap_add, capability)
+        || (is_default && !is_dropped && !lists(&privileges.cap_drop, "ALL"))
 }
 
-impl ContainerPrivileges {
-    /// Returns whether the container has a capability, by the rules of Docker's
-    /// `TweakCapabilities`. `is_default` is true for a capability that Docker grants by default.
-    fn has(&self, capability: &str, is_default: bool) -> bool {
-        let is_dropped = lists(&self.cap_drop, capability);
-
-        if lists(&self.cap_add, "ALL") {
-            return !is_dropped;
-        }
-
-        lists(&self.cap_add, capability)
-            || (is_default && !is_dropped && !lists(&self.cap_drop, "ALL"))
+/// Returns why a sandbox with these privileges must not run.
+fn obstacle(privileges: &ContainerPrivileges) -> Option<SandboxObstacle> {
+    if privileges.privileged {
+        return Some(SandboxObstacle::Privileged);
+    }
+    if privileges.pid_mode.is_some() {
+        return Some(SandboxObstacle::SharedProcesses);
     }
 
-    /// Returns why a sandbox with these privileges must not run.
-    pub(crate) fn obstacle(&self) -> Option<SandboxObstacle> {
-        if self.privileged {
-            return Some(SandboxObstacle::Privileged);
+    let mut forbidden = Vec::new();
+    for (capability, is_default) in [("NET_RAW", true), ("NET_ADMIN", false)] {
+        if has_capability(privileges, capability, is_default) {
+            forbidden.push(capability);
         }
-
-        if self
-            .pid_mode
-            .as_deref()
-            .is_some_and(|mode| !mode.is_empty())
-        {
-            return Some(SandboxObstacle::SharedProcesses);
-        }
-
-        let mut forbidden = Vec::new();
-        for (capability, is_default) in [("NET_RAW", true), ("NET_ADMIN", false)] {
-            if self.has(capability, is_default) {
-                forbidden.push(capability);
-            }
-        }
-
-        if !forbidden.is_empty() {
-            return Some(SandboxObstacle::Capabilities(forbidden));
-        }
-
-        let runtime = self.runtime.as_deref().unwrap_or_default();
-        let is_native = runtime.contains("runc") || NATIVE_RUNTIMES.contains(&runtime);
-
-        (!is_native).then(|| SandboxObstacle::Runtime(runtime.to_owned()))
     }
+    if !forbidden.is_empty() {
+        return Some(SandboxObstacle::Capabilities(forbidden));
+    }
+
+    let runtime = privileges.runtime.as_deref()?;
+    let is_native = runtime.contains("runc") || NATIVE_RUNTIMES.contains(&runtime);
+
+    (!is_native).then(|| SandboxObstacle::Runtime(runtime.to_owned()))
 }
 
 /// Returns whether a list has a capability. Docker accepts any letter case, with or without the
 /// prefix `CAP_`.
-fn lists(list: &Option<Vec<String>>, capability: &str) -> bool {
-    list.iter().flatten().any(|written| {
+fn lists(list: &[String], capability: &str) -> bool {
+    list.iter().any(|written| {
         let written = written.to_ascii_uppercase();
         written.strip_prefix("CAP_").unwrap_or(&written) == capability
     })
@@ -93,22 +74,21 @@ impl DockerContainer {
             return Some(SandboxObstacle::SharedNetwork);
         }
 
-        self.privileges.obstacle()
+        obstacle(&self.privileges)
     }
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use super::*;
+    use crate::inspect::tests::container;
 
     fn advice(host_config: &str) -> String {
         let text = format!(
-            r#"{{"Id":"a","Config":{{"Labels":{{"weave.egress":""}}}},"HostConfig":{{{host_config}}}}}"#
+            r#"{{"Config":{{"Labels":{{"weave.egress":""}}}},"HostConfig":{{{host_config}}}}}"#
         );
-        let container: DockerContainer = serde_json::from_str(&text).unwrap();
 
-        container
+        container(text.parse().unwrap())
             .sandbox_obstacle()
             .map_or("none".to_owned(), |obstacle| obstacle.to_string())
     }

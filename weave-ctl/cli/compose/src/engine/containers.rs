@@ -1,16 +1,17 @@
 //! The containers of a Compose project on this host.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
-use serde::Deserialize;
-use serde_json::Value;
 use weave_docker::placement::{ONE_OFF_LABEL, SERVICE_LABEL, UNLISTED_SUFFIX};
+use weave_docker_client::containers::{
+    self as api, ContainerDetails, ContainerStatus, ContainerSummary, HealthCheck, HealthStatus,
+    Mount, Selection,
+};
 
-use super::{filter, find, get, text};
+use super::{label_of, unanswered, url, with_label};
 use crate::Failure;
 
 /// Number of containers that are inspected at the same time.
@@ -39,21 +40,7 @@ pub(crate) struct ServiceContainer {
     pub addresses: BTreeSet<String>,
     /// Ports of the host that it asks for, as Docker spells them: `80` or `80-89`.
     pub host_ports: BTreeSet<String>,
-    pub mounts: Vec<ContainerMount>,
-}
-
-/// Volume or path of the host in a container.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub(crate) struct ContainerMount {
-    /// `None` unless this is a volume.
-    #[serde(rename = "Name")]
-    pub volume: Option<String>,
-    pub driver: String,
-    pub source: PathBuf,
-    pub destination: String,
-    #[serde(rename = "RW")]
-    pub is_writable: bool,
+    pub mounts: Vec<Mount>,
 }
 
 /// State of a container, in the detail that a deployment needs to wait for it.
@@ -75,16 +62,17 @@ pub(crate) enum ContainerState {
 }
 
 impl ContainerState {
-    /// Reads the field `State` of an inspection.
-    fn of(state: &Value) -> Self {
-        match (state["Status"].as_str(), state["Health"]["Status"].as_str()) {
-            (Some("running"), Some("starting")) => Self::Starting,
-            (Some("running"), Some("healthy")) => Self::Healthy,
-            (Some("running"), Some("unhealthy")) => Self::Unhealthy,
-            (Some("running"), _) => Self::Running,
-            (Some("restarting"), _) => Self::Restarting,
-            (Some("exited" | "dead"), _) => Self::Exited(state["ExitCode"].as_i64().unwrap_or(-1)),
-            _ => Self::Idle,
+    fn of(state: &api::ContainerState) -> Self {
+        let health = state.health.as_ref().map(|health| health.status);
+
+        match (state.status, health) {
+            (ContainerStatus::Running, Some(HealthStatus::Starting)) => Self::Starting,
+            (ContainerStatus::Running, Some(HealthStatus::Healthy)) => Self::Healthy,
+            (ContainerStatus::Running, Some(HealthStatus::Unhealthy)) => Self::Unhealthy,
+            (ContainerStatus::Running, _) => Self::Running,
+            (ContainerStatus::Restarting, _) => Self::Restarting,
+            (ContainerStatus::Exited | ContainerStatus::Dead, _) => Self::Exited(state.exit_code),
+            (ContainerStatus::Paused | ContainerStatus::Other, _) => Self::Idle,
         }
     }
 
@@ -111,53 +99,61 @@ impl ServiceContainer {
         self.name.ends_with(UNLISTED_SUFFIX)
     }
 
-    fn of(details: &Value) -> Result<Self, Failure> {
-        let state = &details["State"];
-        let started = text(&state["StartedAt"]).parse::<Timestamp>();
-        let uptime = started.map(|started| Timestamp::now().duration_since(started));
+    fn of(details: ContainerDetails) -> Self {
+        let state = &details.state;
+        let started = state.started_at.parse::<Timestamp>();
+        let uptime = started.map_or(Duration::ZERO, |started| {
+            let uptime = Timestamp::now().duration_since(started);
+            uptime.try_into().unwrap_or(Duration::ZERO)
+        });
 
-        let endpoints = details["NetworkSettings"]["Networks"].as_object();
-        let endpoints = endpoints.into_iter().flatten();
+        let endpoints = details.network_settings.endpoints.iter();
+        let bindings = details
+            .host_config
+            .port_bindings
+            .values()
+            .flatten()
+            .flatten();
+        let last_check = state.health.as_ref().and_then(|health| health.log.last());
 
-        let bindings = details["HostConfig"]["PortBindings"].as_object();
-        let bindings = bindings.into_iter().flatten();
-        let bindings = bindings.filter_map(|(_, list)| list.as_array()).flatten();
-
-        let checks = state["Health"]["Log"].as_array();
-        let last_check = checks.and_then(|checks| checks.last());
-
-        Ok(Self {
-            id: text(&details["Id"]),
-            name: text(&details["Name"]).trim_start_matches('/').to_owned(),
-            service: text(&details["Config"]["Labels"][SERVICE_LABEL]),
-            image: text(&details["Image"]),
-            labels: Deserialize::deserialize(&details["Config"]["Labels"])
-                .map_err(Failure::error)?,
-            state: ContainerState::of(state),
-            uptime: uptime.map_or(Duration::ZERO, |time| time.try_into().unwrap_or_default()),
-            restarts: details["RestartCount"].as_u64().unwrap_or_default(),
-            check_period: check_period(&details["Config"]["Healthcheck"]),
-            check_output: last_check.map_or_else(String::new, |check| text(&check["Output"])),
-            networks: endpoints.clone().map(|(name, _)| name.clone()).collect(),
-            addresses: endpoints
-                .map(|(_, endpoint)| text(&endpoint["IPAddress"]))
-                .filter(|address| !address.is_empty())
-                .collect(),
-            host_ports: bindings.map(|binding| text(&binding["HostPort"])).collect(),
-            mounts: Option::deserialize(&details["Mounts"])
-                .map_err(Failure::error)?
+        Self {
+            id: details.id.to_string(),
+            name: details.name().to_owned(),
+            service: details
+                .config
+                .labels
+                .get(SERVICE_LABEL)
+                .cloned()
                 .unwrap_or_default(),
-        })
+            state: ContainerState::of(state),
+            uptime,
+            restarts: details.restart_count,
+            check_period: details.config.healthcheck.as_ref().and_then(check_period),
+            check_output: last_check.map_or_else(String::new, |check| check.output.clone()),
+            networks: endpoints
+                .clone()
+                .map(|endpoint| endpoint.network.clone())
+                .collect(),
+            addresses: endpoints
+                .filter_map(|endpoint| Some(endpoint.address?.to_string()))
+                .collect(),
+            host_ports: bindings.map(|binding| binding.host_port.clone()).collect(),
+            image: details.image_id,
+            labels: details.config.labels,
+            mounts: details.mounts,
+        }
     }
 }
 
-fn check_period(check: &Value) -> Option<Duration> {
+fn check_period(check: &HealthCheck) -> Option<Duration> {
     const DEFAULT_INTERVAL: Duration = Duration::from_secs(30);
 
-    check["Test"][0].as_str().filter(|kind| *kind != "NONE")?;
-    let interval = check["Interval"].as_u64().filter(|time| *time > 0);
+    check.test.first().filter(|kind| *kind != "NONE")?;
 
-    Some(interval.map_or(DEFAULT_INTERVAL, Duration::from_nanos))
+    Some(match check.interval {
+        1.. => Duration::from_nanos(check.interval.unsigned_abs()),
+        _ => DEFAULT_INTERVAL,
+    })
 }
 
 /// Returns the containers of a project, except the one-off containers of `docker compose run`.
@@ -170,25 +166,28 @@ pub(crate) async fn containers_of(
     project: &str,
     is_wanted: impl Fn(&str) -> bool,
 ) -> Result<Vec<ServiceContainer>, Failure> {
-    let listed: Vec<Value> = get(&format!("/containers/json?all=true&{}", filter(project))).await?;
+    let engine = url();
+    let label = label_of(project);
+    let listed = api::list(&engine, Selection::Matching(with_label(&label))).await;
+    let mut listed: Vec<ContainerSummary> = listed.map_err(unanswered)?;
 
     // The project label is not enough, because any container inherits it from an image that Compose
     // has built. Only containers that Compose created also have the one-off label.
-    let paths = listed
-        .iter()
-        .filter(|summary| summary["Labels"][ONE_OFF_LABEL] == "False")
-        .filter(|summary| is_wanted(&text(&summary["Labels"][SERVICE_LABEL])))
-        .map(|summary| format!("/containers/{}/json", text(&summary["Id"])));
+    listed.retain(|summary| {
+        let label = |key| summary.labels.get(key).map(String::as_str);
+        label(ONE_OFF_LABEL) == Some("False") && label(SERVICE_LABEL).is_some_and(&is_wanted)
+    });
 
-    let inspected: Vec<Option<Value>> = stream::iter(paths)
-        .map(async |path| find(&path).await)
+    let inspected: Vec<Option<ContainerDetails>> = stream::iter(listed)
+        .map(async |summary| api::find(&engine, summary.id.as_str()).await)
         .buffered(PARALLEL_REQUESTS)
         .try_collect()
-        .await?;
+        .await
+        .map_err(unanswered)?;
 
-    inspected
-        .iter()
+    Ok(inspected
+        .into_iter()
         .flatten()
         .map(ServiceContainer::of)
-        .collect()
+        .collect())
 }

@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use weave_docker::http::percent_encode;
 use weave_docker::placement::PROJECT_LABEL;
+use weave_docker_client::images::{self, ImageDetails};
+use weave_docker_client::system;
 
-use super::{find, get, text};
+use super::{unanswered, url};
 use crate::{Failure, checksum};
 
 /// Settings of an image that affect its containers.
@@ -43,66 +44,51 @@ pub(crate) struct Image {
 
 /// Returns the image with this name or ID; `None` if it is not on this host.
 pub(crate) async fn image(reference: &str) -> Result<Option<Image>, Failure> {
-    if reference.is_empty() {
-        return Ok(None);
-    }
+    let found = images::find(&url(), reference).await.map_err(unanswered)?;
 
-    let path = format!("/images/{}/json", percent_encode(reference, b"-._/:@"));
-    Ok(find(&path).await?.as_ref().map(describe))
+    Ok(found.map(describe))
 }
 
-fn describe(details: &Value) -> Image {
+fn identity(details: &ImageDetails) -> String {
+    let config = &details.config;
+    let mut all = config.others.clone();
+    all.insert("Labels".to_owned(), json!(config.labels));
+    all.insert("Volumes".to_owned(), json!(config.volumes));
+
     // Versions of Docker differ in how they spell a setting that is absent.
     let absent = [Value::Null, json!(""), json!([]), json!({})];
-    let settings =
-        SETTINGS.map(|key| Some(&details["Config"][key]).filter(|value| !absent.contains(value)));
-    let content = json!([
-        details["Architecture"],
-        details["RootFS"]["Layers"],
-        settings
-    ]);
+    let settings = SETTINGS.map(|key| all.get(key).filter(|value| !absent.contains(value)));
 
-    let created = text(&details["Created"]).parse::<Timestamp>();
-    let digests = details["RepoDigests"].as_array().into_iter().flatten();
-    let volumes = details["Config"]["Volumes"]
-        .as_object()
-        .into_iter()
-        .flatten();
+    checksum(&json!([details.architecture, details.root_fs.layers, settings]).to_string())
+}
+
+fn describe(details: ImageDetails) -> Image {
+    let created = details.created.as_ref().and_then(|time| time.parse().ok());
 
     Image {
-        id: text(&details["Id"]),
-        identity: checksum(&content.to_string()),
-        built_for: details["Config"]["Labels"][PROJECT_LABEL]
-            .as_str()
-            .map(str::to_owned),
+        identity: identity(&details),
+        id: details.id,
+        built_for: details.config.labels.get(PROJECT_LABEL).cloned(),
         created: created.map_or(0, Timestamp::as_second),
-        digests: digests.map(text).collect(),
-        volumes: volumes.map(|(path, _)| path.clone()).collect(),
+        digests: details.repo_digests,
+        volumes: details.config.volumes.into_keys().collect(),
     }
 }
 
 /// Returns the engine's processor architecture, such as `amd64`.
 pub(crate) async fn architecture() -> Result<String, Failure> {
-    let version: Value = get("/version").await?;
+    let version = system::version(&url()).await.map_err(unanswered)?;
 
-    Ok(text(&version["Arch"]))
+    Ok(version.architecture)
 }
 
 /// Returns the names of images that start with `prefix`.
 pub(crate) async fn tags(prefix: &str) -> Result<BTreeSet<String>, Failure> {
-    let filters = json!({"reference": [format!("{prefix}*")]}).to_string();
-    let listed: Vec<Value> = get(&format!(
-        "/images/json?filters={}",
-        percent_encode(&filters, b"")
-    ))
-    .await?;
+    let names = images::tags(&url(), &format!("{prefix}*")).await;
 
-    let names = listed
-        .iter()
-        .filter_map(|image| image["RepoTags"].as_array())
-        .flatten();
     Ok(names
-        .map(text)
+        .map_err(unanswered)?
+        .into_iter()
         .filter(|name| name.starts_with(prefix))
         .collect())
 }

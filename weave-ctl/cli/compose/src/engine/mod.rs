@@ -1,59 +1,42 @@
 //! Asks this host's Docker engine about networks, volumes, containers and images.
 //!
-//! The functions here call Docker's HTTP API and reduce its JSON to the few fields that weave
-//! needs.
+//! The functions here reduce the replies of Docker's API to the few facts that weave needs.
 
 mod containers;
 mod images;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
+use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde::de::IgnoredAny;
 use tokio::process::Command;
-use weave_docker::DockerError;
-use weave_docker::http::percent_encode;
 use weave_docker::placement::PROJECT_LABEL;
-use weave_docker::plugin::listing::is_automatic;
+use weave_docker_client::containers::Selection;
+use weave_docker_client::networks::NewNetwork;
+use weave_docker_client::{self as api, DockerError, EngineAddress, EngineUrl, Filter};
 
 pub(crate) use self::containers::{ContainerState, ServiceContainer, containers, containers_of};
 pub(crate) use self::images::{Image, architecture, image, tags};
 use crate::networks::{DockerNetwork, OWNER_LABEL, SETTINGS_LABEL};
 use crate::{Failure, Outcome, program};
 
-fn unanswered(error: &DockerError) -> Failure {
+fn unanswered(error: DockerError) -> Failure {
     failure!(
         "Cannot ask Docker: {error}\nDocker must run, and you must be root or in the group docker."
     )
 }
 
-async fn get<T: DeserializeOwned>(path: &str) -> Result<T, Failure> {
-    weave_docker::get_from_default_host(path)
-        .await
-        .map_err(|error| unanswered(&error))
-}
-
-/// Like [`get`], but returns `None` if the engine has no such object.
-async fn find<T: DeserializeOwned>(path: &str) -> Result<Option<T>, Failure> {
-    match weave_docker::get_from_default_host(path).await {
-        Ok(found) => Ok(Some(found)),
-        Err(DockerError::NotFound(_)) => Ok(None),
-        Err(error) => Err(unanswered(&error)),
-    }
-}
-
 /// Returns the URL of the engine that weave serves.
-pub(crate) fn url() -> String {
-    std::env::var("DOCKER_HOST").unwrap_or_else(|_| "unix:///var/run/docker.sock".to_owned())
+pub(crate) fn url() -> EngineUrl {
+    EngineUrl::from_environment()
 }
 
 /// Returns false if Docker is stopped or uninstalled. An engine that hangs or refuses this user
 /// counts as listening.
 pub(crate) fn is_listening() -> bool {
-    let host = url();
-    let Some(path) = host.strip_prefix("unix://") else {
+    let Some(EngineAddress::Unix(path)) = EngineAddress::parse(url().as_str()) else {
         return true;
     };
 
@@ -85,8 +68,8 @@ pub(crate) async fn check_is_served() -> Outcome {
         );
     }
 
-    let info: Value = get("/info").await?;
-    if !id.is_empty() && info["ID"] != id {
+    let info = api::system::info(&url()).await.map_err(unanswered)?;
+    if !id.is_empty() && info.id != id {
         bail!(
             "Your 'docker' command uses another engine than this host's, such as Docker Desktop. Run 'docker context use default'."
         );
@@ -95,15 +78,16 @@ pub(crate) async fn check_is_served() -> Outcome {
     Ok(())
 }
 
-fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
+/// Returns the label of everything that belongs to a project, as `KEY=VALUE`.
+fn label_of(project: &str) -> String {
+    format!("{PROJECT_LABEL}={project}")
 }
 
-/// Returns the query string that selects what belongs to a project.
-fn filter(project: &str) -> String {
-    let filters = json!({"label": [format!("{PROJECT_LABEL}={project}")]});
-
-    format!("filters={}", percent_encode(&filters.to_string(), b""))
+fn with_label(label: &str) -> Filter<'_> {
+    Filter {
+        key: "label",
+        value: label,
+    }
 }
 
 /// Returns the engine's networks by their names. `allocators` are the names of weave's IPAM
@@ -111,54 +95,56 @@ fn filter(project: &str) -> String {
 pub(crate) async fn networks(
     allocators: &[&String],
 ) -> Result<BTreeMap<String, DockerNetwork>, Failure> {
-    let listed: Vec<Value> = get("/networks").await?;
-    let containers: Vec<Value> = get("/containers/json?all=true").await?;
-    let info: Value = get("/info").await?;
+    let engine = url();
+    let listed = api::networks::list(&engine).await.map_err(unanswered)?;
+    let containers = api::containers::list::<IgnoredAny>(&engine, Selection::All)
+        .await
+        .map_err(unanswered)?;
+    let info = api::system::info(&engine).await.map_err(unanswered)?;
 
     let mut users = BTreeMap::<&String, BTreeSet<String>>::new();
     for container in &containers {
-        let endpoints = container["NetworkSettings"]["Networks"].as_object();
-
-        for (network, _) in endpoints.into_iter().flatten() {
+        for network in container.endpoints.keys() {
             users
                 .entry(network)
                 .or_default()
-                .insert(text(&container["Id"]));
+                .insert(container.id.to_string());
         }
     }
 
     let mut networks = BTreeMap::new();
-    for network in &listed {
-        let name = text(&network["Name"]);
-        let mut configs = network["IPAM"]["Config"].as_array().into_iter().flatten();
-        let ipv4 = configs
-            .find(|config| !text(&config["Subnet"]).contains(':'))
-            .unwrap_or(&Value::Null);
+    for network in listed {
+        let ipv4 = network
+            .ipam
+            .subnets
+            .iter()
+            .find(|config| config.ipv4().is_some());
+        let label = |key| network.labels.get(key).cloned();
 
         let described = DockerNetwork {
-            driver: text(&network["Driver"]),
-            is_on_weave: allocators.contains(&&text(&network["IPAM"]["Driver"])),
-            is_internal: network["Internal"] == true,
-            subnet: text(&ipv4["Subnet"]).parse().ok(),
-            gateway: text(&ipv4["Gateway"]).parse().ok(),
-            has_automatic_subnet: is_automatic(ipv4, &info),
-            project: text(
-                network["Labels"]
-                    .get(OWNER_LABEL)
-                    .unwrap_or(&network["Labels"][PROJECT_LABEL]),
-            ),
-            settings: text(&network["Labels"][SETTINGS_LABEL]),
-            containers: users.remove(&name).unwrap_or_default(),
+            is_on_weave: allocators.contains(&&network.ipam.driver),
+            is_internal: network.internal,
+            subnet: ipv4.and_then(|config| config.ipv4()),
+            gateway: match ipv4.and_then(|config| config.gateway) {
+                Some(IpAddr::V4(gateway)) => Some(gateway),
+                _ => None,
+            },
+            has_automatic_subnet: ipv4.is_some_and(|config| info.has_chosen(config)),
+            project: label(OWNER_LABEL)
+                .or(label(PROJECT_LABEL))
+                .unwrap_or_default(),
+            settings: label(SETTINGS_LABEL).unwrap_or_default(),
+            containers: users.remove(&network.name).unwrap_or_default(),
+            driver: network.driver,
         };
-        networks.insert(name, described);
+        networks.insert(network.name, described);
     }
 
     Ok(networks)
 }
 
-/// Creates a network from the body of a request to `/networks/create`.
-pub(crate) async fn create_network(request: &Value) -> Outcome {
-    let created = weave_docker::post_to_default_host("/networks/create", request).await;
+pub(crate) async fn create_network(request: &NewNetwork) -> Outcome {
+    let created = api::networks::create(&url(), request).await;
 
     created.map_err(|error| {
         // Docker asks a plugin only once what it can do.
@@ -171,32 +157,31 @@ pub(crate) async fn create_network(request: &Value) -> Outcome {
             ""
         };
         failure!(
-            "Docker cannot create the network {}: {error}{advice}",
-            request["Name"]
+            "Docker cannot create the network {:?}: {error}{advice}",
+            request.name
         )
     })
 }
 
 pub(crate) async fn remove_network(name: &str) -> Outcome {
-    let path = format!("/networks/{}", percent_encode(name, b""));
-    let removed = weave_docker::delete_from_default_host(&path).await;
+    let removed = api::networks::remove(&url(), name).await;
 
     removed.map_err(|error| failure!("Docker cannot remove the network {name}: {error}"))
 }
 
 /// Returns the keys of the volumes that Compose has created for a project.
 pub(crate) async fn volumes(project: &str) -> Result<BTreeSet<String>, Failure> {
-    let listed: Value = get(&format!("/volumes?{}", filter(project))).await?;
-    let volumes = listed["Volumes"].as_array().into_iter().flatten();
+    let listed = api::volumes::list(&url(), with_label(&label_of(project))).await;
+    let volumes = listed.map_err(unanswered)?.into_iter();
 
     Ok(volumes
-        .map(|volume| text(&volume["Labels"]["com.docker.compose.volume"]))
+        .filter_map(|mut volume| volume.labels.remove("com.docker.compose.volume"))
         .collect())
 }
 
 /// Returns whether the engine has a volume of this name, whoever has created it.
 pub(crate) async fn has_volume(name: &str) -> Result<bool, Failure> {
-    let found: Option<Value> = find(&format!("/volumes/{}", percent_encode(name, b"-._"))).await?;
+    let found = api::volumes::find(&url(), name).await;
 
-    Ok(found.is_some())
+    Ok(found.map_err(unanswered)?.is_some())
 }

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use weave_config::{Layer, Mtu, OptionOrigin};
 use weave_daemon::options::{ActivationMode, LaunchOptions};
-use weave_docker::engine::EngineAddress;
 use weave_docker::proxy::ListenAddress;
+use weave_docker_client::EngineAddress;
 use weave_host_net::ipv6::MIN_MTU;
 
 use super::options::{InvalidLaunchConfig, http_addresses, invalid, split_port};

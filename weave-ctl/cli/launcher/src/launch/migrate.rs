@@ -16,9 +16,8 @@ use weave_compat::container::WeaveNetContainer;
 use weave_compat::data;
 use weave_config::{Layer, OptionOrigin};
 use weave_daemon::options::LaunchOptions;
-use weave_docker::{
-    ContainerAction, DockerError, EngineUrl, NoEngine, act_on_container, inspect_container,
-};
+use weave_docker_client::containers::{self, ContainerAction};
+use weave_docker_client::{EngineUrl, NoEngine};
 use weave_firewall::weave_net_rules;
 use weave_netlink::Netlink;
 use weave_operations::bridges;
@@ -73,13 +72,13 @@ impl Migration {
             );
         }
 
-        let not_found =
-            |why: DockerError| failure!("cannot find Weave Net's container: {why}. {MANUAL}.");
+        let not_found = |why: &str| failure!("cannot find Weave Net's container: {why}. {MANUAL}.");
         let docker = checked(&ConfigLayers::current(env)?, env)?.docker_api;
-        let docker = docker.ok_or_else(|| not_found(NoEngine.into()))?;
+        let docker = docker.ok_or_else(|| not_found(&NoEngine.to_string()))?;
         let container: WeaveNetContainer = block_on(async {
-            let inspected = inspect_container(&docker, name).await;
-            inspected.map_err(not_found)
+            let found = containers::find(&docker, name).await;
+            let found = found.map_err(|why| not_found(&why.to_string()))?;
+            found.ok_or_else(|| not_found(&format!("No such container: {name}")))
         })?;
         let settings = container
             .settings()
@@ -215,8 +214,8 @@ impl Migration {
             return Ok(false);
         };
         let found =
-            block_on(async { Ok(inspect_container::<WeaveNetContainer>(&docker, name).await) })?;
-        if !found.is_ok_and(|old| !old.is_running() && old.settings().is_ok()) {
+            block_on(async { Ok(containers::find::<WeaveNetContainer>(&docker, name).await) })?;
+        if !matches!(found, Ok(Some(old)) if !old.is_running() && old.settings().is_ok()) {
             return Ok(false);
         }
 
@@ -234,7 +233,7 @@ fn clean_up(docker: &EngineUrl, container: &str) -> Outcome {
         note(&format!("WARNING: {why}. Run 'weave-ctl cni install'."));
     }
     block_on(async {
-        let removed = act_on_container(docker, container, ContainerAction::Remove).await;
+        let removed = containers::act(docker, container, ContainerAction::Remove).await;
         removed.map_err(|why| failure!("cannot remove the container {container}: {why}\nweave is running. Finish with 'docker rm {container}'."))
     })
 }
@@ -247,7 +246,7 @@ impl WeaveNet {
     fn act(&self, action: ContainerAction) -> Outcome {
         let name = &self.container;
         block_on(async {
-            let done = act_on_container(&self.docker, name, action).await;
+            let done = containers::act(&self.docker, name, action).await;
             done.map_err(|why| failure!("Docker has failed on the container {name}: {why}"))
         })
     }

@@ -7,8 +7,8 @@ use weave_client::output::progress;
 use weave_config::Config;
 use weave_daemon::options::{LaunchOptions, PluginOptions};
 use weave_docker::EngineUrl;
+use weave_docker::network;
 use weave_docker::options::{MESH_SOCKET, SOCKET};
-use weave_docker::plugin::network;
 
 use crate::{Env, note};
 

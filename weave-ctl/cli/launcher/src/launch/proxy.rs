@@ -9,9 +9,9 @@ use regex::Regex;
 use weave_client::env::DockerEnv;
 use weave_config::{Config, ProxyTls, boolean};
 use weave_daemon::options::{ActivationMode, ProxyOptions};
-use weave_docker::engine::{EngineAddress, EngineUrl};
 use weave_docker::proxy::ListenAddress;
-use weave_docker::tls::{self, TlsOptions};
+use weave_docker_client::tls::{self, TlsOptions};
+use weave_docker_client::{EngineAddress, EngineUrl};
 use weave_types::paths::absolute;
 
 use super::options::{InvalidLaunchConfig, fatal, invalid};

@@ -13,7 +13,7 @@ use weave_client::env::PASSWORD;
 use weave_client::systemctl;
 use weave_daemon::options::LaunchOptions;
 use weave_daemon::saved_password::SavedPassword;
-use weave_docker::tls::CERT_PATH_VARIABLE;
+use weave_docker_client::tls::CERT_PATH_VARIABLE;
 use weave_process::lock::DaemonLock;
 use weave_types::file_names;
 use weave_types::paths::absolute;

@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use weave_client::systemctl::{
     SERVICE, is_available, is_restarting, property, property_of, systemctl, systemctl_command,
 };
-use weave_docker::tls::CERT_PATH_VARIABLE;
+use weave_docker_client::tls::CERT_PATH_VARIABLE;
 use weave_os::file::replace_durably;
 use weave_types::paths::absolute;
 

@@ -69,12 +69,16 @@ pub async fn container_losses(run_dir: &Path, default_engine: Option<&EngineUrl>
     });
     let found = tokio::time::timeout(LISTING_TIMEOUT, search).await;
     let unknown = "the limits of any sandboxes, the networks of any Compose projects, and DNS in any containers of the proxy \
-        or of 'weave dns-args' (Docker is too slow to list them)";
-    found.unwrap_or_else(|_| vec![unknown.to_owned()])
+        or of 'weave dns-args'";
+    match found {
+        Ok(Ok(losses)) => losses,
+        Ok(Err(error)) => vec![format!("{unknown} (Docker cannot list them: {error})")],
+        Err(_) => vec![format!("{unknown} (Docker is too slow to list them)")],
+    }
 }
 
 /// Returns whether a running container uses the recorded nameserver, assuming that one does if
-/// Docker is too slow to answer. This blocks, so another thread must drive the runtime.
+/// Docker does not tell in time. This blocks, so another thread must drive the runtime.
 pub(super) fn has_clients(run_dir: &Path, runtime: &Handle) -> bool {
     let Some(record) = DnsHandover::read(run_dir) else {
         return false;
@@ -82,5 +86,5 @@ pub(super) fn has_clients(run_dir: &Path, runtime: &Handle) -> bool {
 
     let search = docker::uses_nameserver(&record.docker, |ip| record.settings.is_reached_at(ip));
     let found = runtime.block_on(async { tokio::time::timeout(DOCKER_TIMEOUT, search).await });
-    found.unwrap_or(true)
+    !matches!(found, Ok(Ok(false)))
 }

@@ -17,12 +17,13 @@ use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use weave_container_net::plugin_pair;
 use weave_containers::ContainerId;
+use weave_docker_client::system;
 use weave_endpoints::PendingInterface;
 use weave_host_net::identity::PortIdentity;
 use weave_netlink::{Mac, parse_mac};
 use weave_types::address::{Cidr, network};
 
-use crate::{DockerContainer, EngineUrl, NoEngine, availability, client};
+use crate::{DockerContainer, EngineUrl, NoEngine, availability};
 
 /// Database of sandboxes, below the engine's data directory.
 const DATABASE: &str = "network/files/local-kv.db";
@@ -34,13 +35,6 @@ pub(super) const ATTEMPTS: usize = 3;
 
 /// A database that was written within this time is assumed to be in use, without asking the engine.
 const RECENT: Duration = Duration::from_secs(10);
-
-/// Relevant part of the response to `GET /info`.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct EngineInfoResponse {
-    docker_root_dir: PathBuf,
-}
 
 /// Interface of an endpoint in the engine's database.
 #[derive(Default, Deserialize)]
@@ -87,9 +81,8 @@ pub(crate) async fn current_data_root(
             Ok(root)
         }
         _ => {
-            let info: EngineInfoResponse =
-                availability::during_call(client::get(docker.ok_or(NoEngine)?, "/info")).await?;
-            Ok(info.docker_root_dir)
+            let info = availability::during_call(system::info(docker.ok_or(NoEngine)?)).await?;
+            Ok(info.data_root)
         }
     }
 }
@@ -209,9 +202,8 @@ pub(crate) async fn container(
         }
     }
 
-    let info: EngineInfoResponse =
-        availability::during_call(client::get(docker.ok_or(NoEngine)?, "/info")).await?;
-    let container = container_below(info.docker_root_dir, sandbox).await?;
+    let info = availability::during_call(system::info(docker.ok_or(NoEngine)?)).await?;
+    let container = container_below(info.data_root, sandbox).await?;
 
     container.context("Docker's data directory is unreadable, or does not name the container")
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::stream::{self, StreamExt as _};
 use tokio::time::timeout;
 use weave_containers::ContainerId;
+use weave_docker_client::containers::{self, Selection};
 
 use crate::lookup::ContainerState;
 use crate::{EngineUrl, lookup};
@@ -24,7 +25,7 @@ pub(crate) async fn locked_among(
 ) -> BTreeSet<ContainerId> {
     // Time a request that needs no lock, so that the timeout grows with the load of the engine.
     let began = Instant::now();
-    let _ = lookup::list(docker, lookup::ContainerSelection::Running).await;
+    let _ = containers::ids(docker, Selection::Running).await;
     let patience = SILENCE + began.elapsed() * 10;
 
     let answers = stream::iter(ids.clone())

@@ -14,8 +14,10 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, ensure};
+use serde::Deserialize;
 use serde_json::{Map, Value};
 use weave_containers::ContainerId;
+use weave_docker_client::containers::ContainerDetails;
 use weave_os::file::read_json;
 use weave_os::file_lease::FileLease;
 use weave_process::problems::ContainerFeature;
@@ -68,9 +70,10 @@ fn description(directory: &Path) -> Option<DockerContainer> {
         "HostConfig".to_owned(),
         read_json(&directory.join(HOST_CONFIG))?,
     );
-    if let Some(Value::Object(mounts)) = config.remove("MountPoints") {
-        config.insert("Mounts".to_owned(), mounts.values().cloned().collect());
-    }
+    let mounts: Option<Map<String, Value>> =
+        serde_json::from_value(config.remove("MountPoints")?).ok()?;
+    let mounts = mounts.into_iter().flat_map(Map::into_values);
+    config.insert("Mounts".to_owned(), mounts.collect());
 
     let mut found: DockerContainer = serde_json::from_value(config.into()).ok()?;
     // The engine saves this path only after the first start.
@@ -91,6 +94,26 @@ pub(crate) fn running_container(id: &ContainerId, directory: &Path) -> Option<Do
 /// Returns the time at which the engine last wrote the [`description`].
 pub(crate) fn write_time(directory: &Path) -> Option<SystemTime> {
     directory.join(CONFIG).metadata().ok()?.modified().ok()
+}
+
+/// Reads the flag behind `--restart unless-stopped`, which the API doesn't show.
+pub(crate) async fn was_stopped_by_user<L>(container: &ContainerDetails<L>) -> Result<bool> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct SavedFlags {
+        has_been_manually_stopped: bool,
+    }
+
+    // This path reveals Docker's `containers` directory. For a sidecar it points into the parent's
+    // subdirectory, so go up two levels and append the container's own ID.
+    let hostname = container.hostname_path.as_deref();
+    let containers = hostname.and_then(|path| path.ancestors().nth(2));
+    let containers = containers.context("Docker's data directory is unknown")?;
+
+    let bytes = tokio::fs::read(containers.join(container.id.as_str()).join(CONFIG)).await?;
+    let flags: SavedFlags = serde_json::from_slice(&bytes)?;
+
+    Ok(flags.has_been_manually_stopped)
 }
 
 /// Pauses a Docker engine older than version 28 after it has created a container's interfaces,
@@ -165,15 +188,20 @@ mod tests {
         let directory = directory.path();
         assert_eq!(description(directory), None);
 
-        let config = json!({
+        let config = crate::inspect::tests::inspection(json!({
             "ID": "abc", "Name": "/db",
             "State": {"Running": true, "Pid": 7, "Health": {"Status": "starting"}},
             "Config": {"Labels": {"app": "db", "role": "admin"}, "StopSignal": "quit"},
             "MountPoints": {"/w": {"Destination": "/w", "Type": "bind", "RW": false}},
             "NetworkSettings": {"Networks": {"back": {"EndpointID": "e"}}},
-        });
+            "HostConfig": {"NetworkMode": "back"},
+        }));
         std::fs::write(directory.join(CONFIG), config.to_string()).unwrap();
-        std::fs::write(directory.join(HOST_CONFIG), r#"{"NetworkMode": "back"}"#).unwrap();
+        std::fs::write(
+            directory.join(HOST_CONFIG),
+            config["HostConfig"].to_string(),
+        )
+        .unwrap();
 
         let found = description(directory).unwrap();
         assert!(found.running && found.is_unready && found.has_wait_mount);

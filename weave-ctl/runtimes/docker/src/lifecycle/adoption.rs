@@ -26,7 +26,7 @@ use super::DockerHost;
 use crate::DockerContainer;
 use crate::internals;
 use crate::internals::starting::{self, NetworkFilter};
-use crate::plugin::options::DockerNetworkRecord;
+use crate::network_records::DockerNetworkRecord;
 
 /// Interval at which Docker's progress is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);

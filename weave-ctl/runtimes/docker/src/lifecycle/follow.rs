@@ -7,13 +7,13 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use weave_api_types::Notice;
 use weave_containers::{ContainerId, TrackerEvent};
+use weave_docker_client::events::{self, EngineEvent};
 use weave_node::ContainerLife;
 use weave_process::problems;
 use weave_types::owner::OwnerId;
 
 use super::{DockerHost, LifecycleHandle};
-use crate::events::{self, EngineEvent};
-use crate::plugin::network::{self, WeaveNetworkKeeper, WeaveNetworkProblem};
+use crate::network::{self, WeaveNetworkKeeper, WeaveNetworkProblem};
 use crate::{DockerError, EngineUrl, availability, placement};
 
 /// Pause between checks whether the engine answers, and has the network `weave`.

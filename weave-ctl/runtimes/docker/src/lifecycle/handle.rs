@@ -9,8 +9,6 @@ use weave_containers::{
     StartRefusal, TrackerEvent,
 };
 
-use crate::proxy::ProxyFailure;
-
 /// Event for the tracker.
 pub(crate) struct TrackerMessage {
     pub(crate) event: TrackerEvent,
@@ -163,15 +161,15 @@ impl PendingStart {
     ///
     /// # Errors
     /// The reason why the container could not be attached.
-    pub(crate) async fn wait_for_attachment(mut self) -> Result<(), ProxyFailure> {
+    pub(crate) async fn wait_for_attachment(mut self) -> Result<(), String> {
         self.0.handle.send(TrackerEvent::ProxyStartConfirmed {
             call: self.0.call,
             container: self.0.container.clone(),
         });
 
         match (&mut self.0.answer).await {
-            Ok(CallAnswer::Attachment(result)) => result.map_err(ProxyFailure::Other),
-            _ => Err(ProxyFailure::Other("weave is stopping".to_owned())),
+            Ok(CallAnswer::Attachment(result)) => result,
+            _ => Err("weave is stopping".to_owned()),
         }
     }
 }

@@ -6,6 +6,7 @@
 //! of their steps runs in its own task, so a slow container doesn't delay the others.
 
 mod adoption;
+pub(crate) mod finishing;
 mod follow;
 mod handle;
 mod start;
@@ -31,19 +32,18 @@ use weave_netlink::link::Link;
 use weave_node::NodeInput;
 use weave_policy::world::World;
 use weave_process::{problems, ticks};
-use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::owner::OwnerId;
+use weave_types::{Now, file_names};
 
 pub(crate) use self::follow::EngineFollower;
 pub(crate) use self::handle::{Inbox, LifecycleHandle, PendingStart, TrackerMessage};
 use self::start::StartJob;
 use self::update::UpdateJob;
+use crate::container_dns::ContainerDns;
 use crate::inspect::NetworkEndpoint;
-use crate::options::ProxyOptions;
-use crate::plugin::container_dns::ContainerDns;
-use crate::plugin::options::{DockerNetworkStore, FILE_NAME};
-use crate::service::DockerSettings;
+use crate::network_records::DockerNetworkStore;
+use crate::options::{DockerSettings, ProxyOptions};
 use crate::{EngineUrl, NoEngine, internals, lookup};
 
 /// Prefix of the keys in the store. It is followed by the container's ID.
@@ -69,7 +69,7 @@ impl DockerHost {
         Self {
             endpoints,
             networks: Arc::new(DockerNetworkStore::load(
-                settings.paths.data_dir.join(FILE_NAME),
+                settings.paths.data_dir.join(file_names::DOCKER_NETWORKS),
             )),
             dns,
             docker: settings.api.clone(),

@@ -24,10 +24,10 @@ use weave_netlink::{NetError, Netlink, Netns, routes};
 
 use super::DockerHost;
 use super::adoption::{VethAdoption, starting_key};
+use super::finishing::{self, FinishingTrigger};
+use crate::container_dns::RESOLVER;
 use crate::internals::{self, StartDelay};
-use crate::plugin::container_dns::RESOLVER;
-use crate::plugin::finishing::{self, FinishingTrigger};
-use crate::plugin::options::DockerNetworkRecord;
+use crate::network_records::DockerNetworkRecord;
 use crate::{DockerContainer, availability, lookup};
 
 /// Interval at which an older engine's progress is checked. It is short because the container's

@@ -26,13 +26,13 @@ use weave_types::address::Cidr;
 use weave_types::owner::OwnerId;
 
 use super::adoption::{self, starting_key};
+use super::finishing::{self, FinishingTrigger};
 use super::{DockerHost, read_running};
+use crate::container_dns::RESOLVER;
 use crate::inspect::{DockerContainer, NetworkEndpoint};
 use crate::lookup::{self, ContainerState};
-use crate::plugin::container_dns::RESOLVER;
-use crate::plugin::finishing::{self, FinishingTrigger};
-use crate::plugin::options::DockerNetworkRecord;
-use crate::proxy::rules::{WeaveCidr, WeaveCidrError};
+use crate::network_records::DockerNetworkRecord;
+use crate::weave_cidr::{WeaveCidr, WeaveCidrError};
 use crate::{NoEngine, image, internals};
 
 const BANDWIDTH_LIMIT: ContainerFeature = ContainerFeature {
@@ -71,7 +71,7 @@ impl From<NetError> for StepError {
 
 impl From<NoEngine> for StepError {
     fn from(error: NoEngine) -> Self {
-        ContainerError::from(error).into()
+        lookup::no_engine(error).into()
     }
 }
 
@@ -323,7 +323,8 @@ impl UpdateJob {
         }
 
         let _permit = self.host.inspections.acquire().await;
-        lookup::find_at(self.host.engine()?, self.id.as_str(), image).await
+        let docker = self.host.engine().map_err(lookup::no_engine)?;
+        lookup::find_at(docker, self.id.as_str(), image).await
     }
 
     /// Tells `doctor` whether the labels of a running container on a weave network can't count.
@@ -619,7 +620,7 @@ impl UpdateJob {
         let killed = if prevents_restart {
             match self.host.engine() {
                 Ok(docker) => lookup::kill(docker, &self.id).await,
-                Err(error) => Err(error.into()),
+                Err(error) => Err(lookup::no_engine(error)),
             }
         } else {
             // `kill_if` opens the process before the check, so it never kills another process that
@@ -867,11 +868,10 @@ mod tests {
     #[test]
     fn names_come_from_name_hostname_and_aliases() {
         let id = "db23456789abcdef".repeat(4);
-        let container: DockerContainer = serde_json::from_value(json!({
+        let container = crate::inspect::tests::container(json!({
             "Id": id, "Name": "/web", "Config": {"Hostname": "front", "Domainname": ""},
             "NetworkSettings": {"Networks": {"gone": null, "weave": {
-                "Aliases": ["db", "a.sub.Weave.local", "db.example.com", &id[..12]], "EndpointID": "e"}}}}))
-        .unwrap();
+                "Aliases": ["db", "a.sub.Weave.local", "db.example.com", &id[..12]], "EndpointID": "e"}}}}));
 
         let expected = [
             "a.sub.Weave.local",

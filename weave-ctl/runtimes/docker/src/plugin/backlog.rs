@@ -10,19 +10,15 @@ use std::io::{self, Write as _};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
-use hyper::Method;
-use serde_json::Value;
+use serde::de::IgnoredAny;
 use weave_containers::{ContainerId, EndpointId};
+use weave_docker_client::containers::{
+    self, ContainerAction, ContainerDetails, ContainerStatus, RestartMode, Selection,
+};
+use weave_types::file_names;
 
 use super::UNAVAILABLE_CODE;
-use crate::client::{self, DockerError};
-use crate::{EngineUrl, lookup};
-
-/// File in the data directory with one [`PendingRemoval`] per line.
-pub(crate) const REMOVALS: &str = "weave-released";
-/// File that exists if a container could not start for a passing reason. A full disk is one, so the
-/// file is in the run directory; after a reboot, Docker tries again by itself.
-pub(crate) const REFUSED: &str = "weave-refused";
+use crate::{DockerError, EngineUrl, internals};
 
 /// Maximum number of attempts to start a refused container, not counting those that weave refuses
 /// again. An attempt may wait a minute for an address.
@@ -40,6 +36,7 @@ pub(crate) enum PendingRemoval {
 /// deletes them.
 #[derive(Clone, Debug)]
 pub(crate) struct Backlog {
+    /// Has one [`PendingRemoval`] per line.
     removals: PathBuf,
     refused: PathBuf,
 }
@@ -47,8 +44,8 @@ pub(crate) struct Backlog {
 impl Backlog {
     pub(crate) fn new(data_dir: &Path, run_dir: &Path) -> Self {
         Self {
-            removals: data_dir.join(REMOVALS),
-            refused: run_dir.join(REFUSED),
+            removals: data_dir.join(file_names::DOCKER_REMOVALS),
+            refused: run_dir.join(file_names::DOCKER_REFUSAL),
         }
     }
 
@@ -164,15 +161,14 @@ impl ContainerRestarter {
                 continue;
             }
 
-            let path = format!("/containers/{id}/start");
-            let attempts = self.attempts.entry(id).or_default();
+            let attempts = self.attempts.entry(id.clone()).or_default();
             if *attempts == MAX_ATTEMPTS {
                 continue;
             }
             *attempts += u32::from(!was_refused);
             is_done = false;
 
-            match client::send(host, Method::POST, &path, None).await {
+            match containers::act(host, id.as_str(), ContainerAction::Start).await {
                 Ok(()) => {
                     tracing::info!(
                         container = %name,
@@ -194,26 +190,28 @@ impl ContainerRestarter {
 async fn list_failed(host: &EngineUrl) -> Result<Vec<FailedContainer>, DockerError> {
     let mut failed = Vec::new();
 
-    for container in lookup::list_stopped(host).await? {
-        let details: Value =
-            match client::get(host, &format!("/containers/{}/json", container.id)).await {
-                Err(DockerError::NotFound(_) | DockerError::Refused(_)) => continue,
-                details => details?,
-            };
+    for listed in containers::list::<IgnoredAny>(host, Selection::All).await? {
+        if listed.is_running() {
+            continue;
+        }
+        let found = containers::find::<ContainerDetails<IgnoredAny>>(host, listed.id.as_str());
+        let Some(details) = found.await? else {
+            continue;
+        };
+        let Some(error) = &details.state.error else {
+            continue;
+        };
 
-        let error = text_at(&details, "/State/Error");
-        let has_failed = text_at(&details, "/State/Status") == "exited" && !error.is_empty();
-        if has_failed && docker_would_start(&details).await {
+        if details.state.status == ContainerStatus::Exited && docker_would_start(&details).await {
+            let parent = details.host_config.network_mode.strip_prefix("container:");
             failed.push(FailedContainer {
-                id: container.id,
-                name: container.name,
+                id: listed.id,
+                name: details.name().to_owned(),
                 // Docker's plugin calls don't name the container, so the only way to recognize a
                 // refused one is the error text that Docker has saved.
                 was_refused: error.contains(UNAVAILABLE_CODE),
                 was_interrupted: error.contains(weave_container_net::plugin_pair::GUEST_END),
-                parent: text_at(&details, "/HostConfig/NetworkMode")
-                    .strip_prefix("container:")
-                    .map(ContainerId::new),
+                parent: parent.map(ContainerId::new),
             });
         }
     }
@@ -221,56 +219,29 @@ async fn list_failed(host: &EngineUrl) -> Result<Vec<FailedContainer>, DockerErr
     Ok(failed)
 }
 
-/// Returns the string at a JSON pointer, or an empty string if there is none.
-fn text_at<'a>(details: &'a Value, pointer: &str) -> &'a str {
-    details
-        .pointer(pointer)
-        .and_then(Value::as_str)
-        .unwrap_or_default()
-}
+/// Returns whether Docker, at its own next start, would start a failed container.
+async fn docker_would_start(details: &ContainerDetails<IgnoredAny>) -> bool {
+    let policy = details.host_config.restart_policy;
 
-/// Returns whether Docker, at its own next start, would start a failed container. `details` is the
-/// container's entry in `docker inspect`.
-async fn docker_would_start(details: &Value) -> bool {
-    let policy = &details["HostConfig"]["RestartPolicy"];
-    match policy["Name"].as_str() {
-        Some("always") => true,
+    match policy.mode {
+        RestartMode::Always => true,
         // A failed start always sets a non-zero exit code, so only the retry limit needs checking.
-        Some("on-failure") => {
-            let limit = policy["MaximumRetryCount"].as_u64().unwrap_or_default();
-            let restarts = details["RestartCount"].as_u64().unwrap_or_default();
-            limit == 0 || restarts < limit
+        RestartMode::OnFailure => {
+            policy.maximum_retry_count == 0 || details.restart_count < policy.maximum_retry_count
         }
-        Some("unless-stopped") => match was_stopped_by_user(details).await {
+        RestartMode::UnlessStopped => match internals::was_stopped_by_user(details).await {
             Ok(was_stopped) => !was_stopped,
             Err(error) => {
-                let name = details["Name"].as_str().unwrap_or_default();
                 tracing::warn!(
                     %error,
-                    container = %name,
+                    container = details.name(),
                     "cannot tell whether a user stopped this container; run 'docker start' if it should run"
                 );
                 false
             }
         },
-        _ => false,
+        RestartMode::No | RestartMode::Other => false,
     }
-}
-
-/// Reads the flag behind `unless-stopped` from Docker's own record of the container, because the
-/// API doesn't show it.
-async fn was_stopped_by_user(details: &Value) -> io::Result<bool> {
-    // `HostnamePath` reveals Docker's `containers` directory. For a sidecar it points into the
-    // parent's subdirectory, so go up two levels and append the container's own ID.
-    let hostname = Path::new(details["HostnamePath"].as_str().unwrap_or_default());
-    let containers = hostname.ancestors().nth(2).ok_or(io::ErrorKind::NotFound)?;
-
-    let id = details["Id"].as_str().unwrap_or_default();
-    let bytes = tokio::fs::read(containers.join(id).join("config.v2.json")).await?;
-    let record: Value = serde_json::from_slice(&bytes)?;
-
-    let flag = record["HasBeenManuallyStopped"].as_bool();
-    flag.ok_or_else(|| io::Error::other("Docker's record of the container has an unknown format"))
 }
 
 #[cfg(test)]
@@ -305,13 +276,18 @@ mod tests {
             ("unless-stopped", 0, "unknown", false),
             ("unless-stopped", 0, "missing", false),
         ] {
-            let details = json!({
+            let details = crate::inspect::tests::inspection(json!({
                 "Id": id,
                 "HostnamePath": dir.path().join("parent/hostname"),
                 "RestartCount": 1,
                 "HostConfig": { "RestartPolicy": { "Name": policy, "MaximumRetryCount": limit } },
-            });
-            assert_eq!(docker_would_start(&details).await, expected, "{details}");
+            }));
+            let details = serde_json::from_value(details).unwrap();
+            assert_eq!(
+                docker_would_start(&details).await,
+                expected,
+                "{policy} {limit} {id}"
+            );
         }
     }
 

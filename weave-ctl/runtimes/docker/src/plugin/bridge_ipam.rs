@@ -20,8 +20,8 @@ use super::PluginRefusal;
 use super::backend::PluginBackend;
 use super::driver::{ContainerServices, Plugin};
 use super::ipam::{AddressPool, parse_address};
-use super::options::DockerNetworkKind;
 use super::server::PluginRequest;
+use crate::network_records::DockerNetworkKind;
 
 /// Option of `RequestAddress` that contains the endpoint's MAC address. It is absent when Docker
 /// requests a gateway or an auxiliary address.
@@ -105,10 +105,10 @@ impl<B: PluginBackend> Plugin<B> {
 
         // A saved network with this pool may no longer exist, if weave missed its removal. Check
         // with Docker before reporting a conflict.
-        if !self.networks.with_pool(pool).is_empty() {
+        if !self.networks_with(pool).is_empty() {
             self.forget_removed().await;
         }
-        if let Some(known) = self.networks.with_pool(pool).into_values().next() {
+        if let Some(known) = self.networks_with(pool).into_values().next() {
             return Err(PluginRefusal::SubnetOf(
                 subnet,
                 known.name.unwrap_or_default(),
@@ -267,12 +267,11 @@ impl<B: PluginBackend> Plugin<B> {
 
     /// Returns Docker's ID of the bridge network with this pool.
     async fn bridge_with(&self, pool: AddressPool) -> Result<DockerNetworkId, PluginRefusal> {
-        if self.networks.with_pool(pool).is_empty() {
+        if self.networks_with(pool).is_empty() {
             self.look_up().await?;
         }
 
-        self.networks
-            .with_pool(pool)
+        self.networks_with(pool)
             .into_iter()
             .find(|(_, known)| known.kind == DockerNetworkKind::Bridge)
             .map(|(id, _)| id)
@@ -313,7 +312,7 @@ impl<B: PluginBackend> Plugin<B> {
             return;
         };
 
-        for (id, known) in self.networks.with_pool(pool) {
+        for (id, known) in self.networks_with(pool) {
             if known.kind == DockerNetworkKind::Bridge {
                 self.delete_network(&id).await;
             }

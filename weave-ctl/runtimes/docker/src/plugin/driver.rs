@@ -23,10 +23,12 @@ use super::backlog::{Backlog, PendingRemoval};
 use super::bridge_ipam::LatestAddresses;
 use super::ipam::PromisedAddresses;
 use super::named::PendingNetworkChanges;
-use super::options::{self, DockerNetworkKind, DockerNetworkRecord, DockerNetworkStore};
 use super::server::PluginRequest;
-use super::{PluginRefusal, finishing, routes};
-use crate::lifecycle::{DockerHost, LifecycleHandle};
+use super::{PluginRefusal, routes};
+use crate::lifecycle::{DockerHost, LifecycleHandle, finishing};
+use crate::network_records::{
+    self, DockerNetworkKind, DockerNetworkRecord, DockerNetworkStore, GENERIC,
+};
 use crate::{DockerError, EngineUrl, NoEngine};
 
 /// Network driver, as registered at Docker.
@@ -188,7 +190,7 @@ impl<B: PluginBackend> Plugin<B> {
         // multicast setting instead of the request's options.
         let multicast = match self.v2_multicast {
             Some(multicast) => Some(multicast),
-            None => options::multicast_of_request(request.options.as_ref())?,
+            None => network_records::multicast_of_request(request.options.as_ref())?,
         };
 
         // Skip subnets from Docker's `null` IPAM driver. It assigns no addresses, and reports
@@ -206,7 +208,7 @@ impl<B: PluginBackend> Plugin<B> {
         let mut known = DockerNetworkRecord {
             multicast,
             internal: request.option("com.docker.network.internal") == Some(&Value::Bool(true)),
-            ..DockerNetworkRecord::of_request(request)
+            ..DockerNetworkRecord::with_options(|name| request.option(GENERIC)?.get(name)?.as_str())
         };
         for subnet in request
             .ipv4_data
@@ -214,7 +216,7 @@ impl<B: PluginBackend> Plugin<B> {
             .flatten()
             .filter(|subnet| subnet.address_space != "null")
         {
-            known.add_subnet(&subnet.pool, &subnet.gateway, &subnet.aux_addresses);
+            known.add_subnet(&subnet.into());
             known.kind = match subnet.address_space.as_str() {
                 "weavelocal" | "weaveglobal" => known.kind_in(&self.backend.networks()),
                 "LocalDefault" if self.can_look_up() => DockerNetworkKind::Unchecked,

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use weave_containers::DockerNetworkId;
 use weave_types::address::{Address, Cidr, CidrError, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
@@ -17,6 +18,7 @@ use super::PluginRefusal;
 use super::backend::PluginBackend;
 use super::driver::Plugin;
 use super::server::PluginRequest;
+use crate::network_records::DockerNetworkRecord;
 
 /// Time within which Docker creates the endpoint for an address that it has asked for.
 const UNTIL_ENDPOINT: Duration = Duration::from_secs(60);
@@ -124,6 +126,12 @@ impl AddressPool {
         }
     }
 
+    /// Returns whether a Docker network has this pool, and is meant to be a named network.
+    pub(super) fn is_of(self, network: &DockerNetworkRecord) -> bool {
+        network.is_named()
+            && matches!(self, Self::V4(subnet, _) if network.subnets.contains(&subnet))
+    }
+
     /// Returns the subnet that Docker shows.
     pub(super) fn subnet(self) -> IpNetwork {
         match self {
@@ -199,6 +207,14 @@ impl AddressPool {
 }
 
 impl<B: PluginBackend> Plugin<B> {
+    /// Returns the networks for which [`AddressPool::is_of`] is true.
+    pub(super) fn networks_with(
+        &self,
+        pool: AddressPool,
+    ) -> BTreeMap<DockerNetworkId, DockerNetworkRecord> {
+        self.networks.matching(|network| pool.is_of(network))
+    }
+
     /// Handles `RequestAddress`.
     pub(super) async fn request_address(
         &self,
@@ -222,7 +238,7 @@ impl<B: PluginBackend> Plugin<B> {
 
         self.hold_pool(pool).await?;
         let Some(ip) = wanted else {
-            let networks = self.networks.with_pool(pool).into_values();
+            let networks = self.networks_with(pool).into_values();
             let mut excluded = self.reserved(pool);
             excluded.extend(networks.flat_map(|known| known.static_addresses));
 
@@ -305,7 +321,7 @@ impl<B: PluginBackend> Plugin<B> {
     async fn hold_pool(&self, pool: AddressPool) -> Result<(), PluginRefusal> {
         let is_named =
             matches!(pool, AddressPool::V4(subnet, _) if self.backend.networks().admits(subnet));
-        if is_named && self.networks.with_pool(pool).is_empty() {
+        if is_named && self.networks_with(pool).is_empty() {
             // Ignore a failure here. `CreateEndpoint` repeats the lookup and reports the error.
             let _ = self.look_up().await;
         }
@@ -313,7 +329,7 @@ impl<B: PluginBackend> Plugin<B> {
         // Several Docker networks can share this pool, and one success is enough. `CreateEndpoint`
         // later refuses endpoints on the networks that aren't entitled to the subnet.
         let mut outcome = Ok(());
-        for id in self.networks.with_pool(pool).into_keys() {
+        for id in self.networks_with(pool).into_keys() {
             outcome = self.settle(&id).await.map(drop);
             if outcome.is_ok() {
                 break;
@@ -326,7 +342,7 @@ impl<B: PluginBackend> Plugin<B> {
     /// Returns the pool's gateway and auxiliary addresses. No container may get them, and the
     /// allocator has no record of them.
     fn reserved(&self, pool: AddressPool) -> BTreeSet<Address> {
-        let networks = self.networks.with_pool(pool).into_values();
+        let networks = self.networks_with(pool).into_values();
 
         networks.flat_map(|known| known.reserved).collect()
     }

@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde::de::IgnoredAny;
+use weave_docker_client::containers::ContainerSummary;
+use weave_docker_client::networks::{self, Subnet};
 use weave_endpoints::{Endpoints, Error};
 use weave_types::address::Cidr;
 use weave_types::ipv6_range::Ipv6Range;
@@ -15,8 +17,6 @@ use weave_types::ipv6_range::Ipv6Range;
 use super::PluginRefusal;
 use super::backend::{PluginBackend as _, plugin_addresses};
 use super::driver::Plugin;
-use super::ipam::parse_address;
-use crate::client;
 
 /// Time for which an address must be unused before it is released. Docker lists the address of a
 /// starting container only after a while.
@@ -45,7 +45,7 @@ impl Plugin<Endpoints> {
     /// nor its networks have used during the grace period.
     pub(super) async fn release_leaked(
         &self,
-        containers: &[Value],
+        containers: &[ContainerSummary<IgnoredAny>],
         unused: &mut UnusedAddresses,
     ) -> Result<(), PluginRefusal> {
         // The allocator records Docker's addresses with the address itself as the owner's name.
@@ -63,18 +63,14 @@ impl Plugin<Endpoints> {
         });
 
         if !candidates.is_empty() {
-            let networks: Vec<Value> = client::get(self.engine()?, "/networks").await?;
+            let networks = networks::list(self.engine()?).await?;
             let ipv4_range = self
                 .backend
                 .ipv6_range()
                 .map(|all| all.range())
                 .or(self.backend.default_subnet());
 
-            for config in networks
-                .iter()
-                .filter_map(|network| network["IPAM"]["Config"].as_array())
-                .flatten()
-            {
+            for config in networks.iter().flat_map(|network| &network.ipam.subnets) {
                 for address in in_use_by_subnet(config, &used, ipv4_range) {
                     candidates.remove(&address);
                 }
@@ -90,41 +86,28 @@ impl Plugin<Endpoints> {
     }
 }
 
-fn address(value: &Value) -> Option<IpAddr> {
-    parse_address(value.as_str()?).ok()?
-}
-
-fn addresses_of_container(container: &Value) -> Vec<IpAddr> {
-    let endpoints = container["NetworkSettings"]["Networks"]
-        .as_object()
-        .into_iter()
-        .flatten();
+fn addresses_of_container(
+    container: &ContainerSummary<IgnoredAny>,
+) -> impl Iterator<Item = IpAddr> {
+    let endpoints = container.endpoints.values();
 
     endpoints
-        .flat_map(|(_, endpoint)| [&endpoint["IPAddress"], &endpoint["GlobalIPv6Address"]])
-        .filter_map(address)
-        .collect()
+        .flat_map(|endpoint| [endpoint.address.map(IpAddr::V4), endpoint.ipv6_address])
+        .flatten()
 }
 
 /// Returns the allocated addresses that one IPAM configuration of a network keeps in use: its
 /// gateway and auxiliary addresses. For an IPv6 subnet, the result also includes the IPv4 addresses
 /// in `ipv4_range` that back the `used` IPv6 addresses (see [`super::ipam`]).
 fn in_use_by_subnet(
-    config: &Value,
+    config: &Subnet,
     used: &BTreeSet<IpAddr>,
     ipv4_range: Option<Cidr>,
 ) -> Vec<Ipv4Addr> {
-    let auxiliary = config["AuxiliaryAddresses"]
-        .as_object()
-        .into_iter()
-        .flatten();
-    let reserved = auxiliary
-        .map(|(_, value)| value)
-        .chain([&config["Gateway"]])
-        .filter_map(address);
-
-    let subnet = config["Subnet"].as_str().unwrap_or_default();
-    let ipv6 = ipv4_range.and_then(|range| Ipv6Range::new(range, subnet).ok());
+    let reserved = config.auxiliary.iter().copied().chain(config.gateway);
+    let ipv6 = ipv4_range
+        .zip(config.subnet)
+        .and_then(|(range, subnet)| Ipv6Range::new(range, &subnet.to_string()).ok());
 
     reserved
         .chain(used.iter().copied().filter(IpAddr::is_ipv6))
@@ -159,6 +142,7 @@ mod tests {
     #[test]
     fn an_ipv6_address_keeps_the_one_that_stands_for_it() {
         let config = json!({"Subnet": "fd07::/64", "Gateway": "fd07::1"});
+        let config = serde_json::from_value(config).unwrap();
         let used = ["fd07::5".parse().unwrap()].into();
 
         let in_use = in_use_by_subnet(&config, &used, "10.32.0.0/12".parse().ok());

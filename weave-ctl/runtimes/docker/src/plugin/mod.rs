@@ -2,24 +2,19 @@
 //! HTTP on Unix sockets.
 //!
 //! `server` decodes requests and encodes responses. `driver` implements the network driver, `ipam`
-//! its IPAM driver, and `bridge_ipam` the IPAM driver for named networks. `finishing` completes a
-//! container's network setup, and `container_dns` answers its DNS queries. `named` maps Docker's
-//! networks to weave's named networks, using the list that `listing` reads from Docker. [`network`]
-//! manages the Docker network `weave`. [`options`] and [`record`] implement state files. `standby`
-//! answers Docker while the daemon is unavailable, and records deferred work in the `backlog`.
+//! its IPAM driver, and `bridge_ipam` the IPAM driver for named networks. `named` maps Docker's
+//! networks to weave's named networks, with what `listing` reads in Docker's list. [`record`] is a
+//! state file. `standby` answers Docker while the daemon is unavailable, and records deferred work
+//! in the `backlog`.
 
 pub(crate) mod backend;
 pub(crate) mod backlog;
 mod bridge_ipam;
-pub(crate) mod container_dns;
 pub(crate) mod driver;
-pub(crate) mod finishing;
 pub(crate) mod ipam;
 mod leaks;
-pub mod listing;
+mod listing;
 mod named;
-pub mod network;
-pub mod options;
 pub mod record;
 mod routes;
 pub(crate) mod server;
@@ -153,7 +148,7 @@ pub(crate) enum PluginRefusal {
     #[error(transparent)]
     Prefix(#[from] PrefixError),
     #[error(transparent)]
-    Option(#[from] options::InvalidOption),
+    Option(#[from] crate::network_records::InvalidOption),
     #[error(transparent)]
     Interface(weave_endpoints::Error),
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use weave_api_types::Notice;
 use weave_containers::DockerNetworkId;
+use weave_docker_client::networks;
 use weave_process::problems;
 use weave_types::address::Cidr;
 use weave_types::network::{
@@ -21,9 +22,9 @@ use weave_types::usable;
 use super::backend::PluginBackend;
 use super::driver::Plugin;
 use super::ipam::AddressPool;
-use super::options::{DockerNetworkKind, DockerNetworkRecord};
 use super::server::PluginRequest;
 use super::{PluginRefusal, listing, routes};
+use crate::network_records::{DockerNetworkKind, DockerNetworkRecord};
 use crate::{DockerError, availability};
 
 /// Time within which Docker finishes the creation of a network.
@@ -128,7 +129,7 @@ impl<B: PluginBackend> Plugin<B> {
     /// Returns whether Docker is creating the first network with this pool.
     pub(super) fn is_creating(&self, pool: AddressPool) -> bool {
         let is_offered = self.changes.offers().iter().any(|offer| offer.pool == pool);
-        is_offered && self.networks.with_pool(pool).is_empty()
+        is_offered && self.networks_with(pool).is_empty()
     }
 
     /// Handles `ReleasePool`. If the network's creation failed, this also withdraws the pending
@@ -155,7 +156,7 @@ impl<B: PluginBackend> Plugin<B> {
         }
 
         let mut offers = self.changes.offers();
-        if let Some(position) = offers.iter().rposition(|offer| known.has_pool(offer.pool)) {
+        if let Some(position) = offers.iter().rposition(|offer| offer.pool.is_of(&known)) {
             offers.remove(position);
         }
 
@@ -355,11 +356,9 @@ impl<B: PluginBackend> Plugin<B> {
         let removals = self.networks.removals();
         let table = self.backend.networks();
         let pool = table.pool();
-        let listed = listing::list(self.engine()?).await?;
+        let listed = networks::list(self.engine()?).await?;
 
-        let open_gateway = listed
-            .iter()
-            .find_map(listing::ListedDockerNetwork::open_gateway);
+        let open_gateway = listed.iter().find_map(listing::open_gateway);
         problems::set_notice(listing::GATEWAY_BRIDGE, pool.and(open_gateway));
         let bridges =
             listing::local_bridges(&listed, &self.drivers, |name| table.named(name).is_some());
@@ -367,15 +366,14 @@ impl<B: PluginBackend> Plugin<B> {
 
         for network in &listed {
             let saved = self.networks.get(&network.id);
-            if !network.is_of(&self.drivers)
+            if !listing::is_of(network, &self.drivers)
                 || saved.as_ref().is_some_and(|known| known.name.is_some())
             {
                 continue;
             }
 
-            let mut described = network
-                .describe(self.engine()?, &self.drivers, &table)
-                .await?;
+            let mut described =
+                listing::describe(network, self.engine()?, &self.drivers, &table).await?;
             if saved.is_some() {
                 self.networks
                     .change(&network.id, |known| known.complete(described));

@@ -4,6 +4,7 @@
 //! `router` serves the socket of one driver. Docker holds locks while it waits for a plugin, so
 //! calls have a timeout, and end early if the daemon hangs.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,8 @@ use serde_json::{Map, Value, json};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use weave_containers::{DockerNetworkId, EndpointId};
+use weave_docker_client::networks::Subnet;
+use weave_types::address::network;
 
 use super::PluginRefusal;
 use super::backend::PluginBackend;
@@ -82,9 +85,23 @@ impl PluginRequest {
 pub(super) struct RequestSubnet {
     pub(super) address_space: String,
     pub(super) pool: String,
-    pub(super) gateway: String,
+    gateway: String,
     /// Addresses by name.
-    pub(super) aux_addresses: Value,
+    aux_addresses: Option<BTreeMap<String, String>>,
+}
+
+impl From<&RequestSubnet> for Subnet {
+    fn from(given: &RequestSubnet) -> Self {
+        let bare = |text: &String| text.split('/').next()?.parse().ok();
+        let auxiliary = given.aux_addresses.iter().flat_map(BTreeMap::values);
+
+        Self {
+            subnet: network(&given.pool),
+            range: None,
+            gateway: bare(&given.gateway),
+            auxiliary: auxiliary.filter_map(bare).collect(),
+        }
+    }
 }
 
 /// Addresses of an endpoint; IP addresses have their prefix length.

@@ -4,13 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use serde_json::Value;
+use weave_docker_client::networks;
 use weave_endpoints::EndpointContainer;
+use weave_types::file_names;
 
-use super::listing;
-use super::options::{DockerNetworkStore, FILE_NAME};
-use crate::image::{BoundedImageConfig, ImageResponse};
-use crate::{DockerError, EngineUrl, client, lookup};
+use crate::network_records::DockerNetworkStore;
+use crate::{DockerError, EngineUrl, lookup};
 
 /// Returns the ID, name and labels of each stopped container on the plugin's networks. `host` is
 /// the address of the Docker engine.
@@ -21,17 +20,17 @@ pub async fn list(
     host: &EngineUrl,
     data_dir: &Path,
 ) -> Result<Vec<EndpointContainer>, DockerError> {
-    let ours = DockerNetworkStore::load(data_dir.join(FILE_NAME)).ids();
+    let ours = DockerNetworkStore::load(data_dir.join(file_names::DOCKER_NETWORKS)).ids();
     if ours.is_empty() {
         return Ok(Vec::new());
     }
 
-    let mut networks = listing::list(host).await?;
+    let mut networks = networks::list(host).await?;
     networks.retain(|network| ours.contains(&network.id));
-    let stopped = lookup::list_stopped_on(host, |joined: &Value| {
+    let stopped = lookup::list_stopped_if(host, |container| {
         networks
             .iter()
-            .any(|network| joined.get(&network.name).is_some())
+            .any(|network| container.endpoints.contains_key(&network.name))
     })
     .await?;
 
@@ -40,11 +39,12 @@ pub async fn list(
     let image_ids: BTreeSet<_> = stopped.iter().map(|found| found.image_id.clone()).collect();
     let mut images = BTreeMap::new();
     for id in image_ids {
-        let image =
-            client::get::<ImageResponse<BoundedImageConfig>>(host, &format!("/images/{id}/json"))
-                .await;
-        if let Ok(image) = image {
-            images.insert(id, image.config.unwrap_or_default().into());
+        match lookup::image_config(host, &id).await {
+            Ok(image) => images.extend(image.map(|image| (id, image))),
+            Err(DockerError::Refused(error)) => {
+                tracing::debug!(%error, image = id, "the labels of an image's containers grant nothing");
+            }
+            Err(error) => return Err(error),
         }
     }
 

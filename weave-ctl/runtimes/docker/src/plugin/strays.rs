@@ -9,11 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use serde_json::Value;
+use serde::de::IgnoredAny;
 use tokio::time::timeout;
 use weave_api_types::Notice;
 use weave_container_net::{docker_veth, plugin_pair};
 use weave_containers::{DockerNetworkId, EndpointId};
+use weave_docker_client::containers::{self, ContainerSummary, Selection};
 use weave_endpoints::{Endpoints, Error, Record, Runtime};
 use weave_node::RequestError;
 use weave_process::problems;
@@ -23,8 +24,7 @@ use super::PluginRefusal;
 use super::backend::PluginBackend as _;
 use super::driver::Plugin;
 use super::leaks::UnusedAddresses;
-use super::options::{DockerNetworkKind, DockerNetworkRecord};
-use crate::client;
+use crate::network_records::{DockerNetworkKind, DockerNetworkRecord};
 
 /// Shortest and longest pause between checks. Checks are frequent at first, because a host that has
 /// just joined learns of conflicts gradually.
@@ -42,35 +42,28 @@ struct RunningEndpoint {
     address: Cidr,
 }
 
-fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
-}
-
 /// Returns the endpoints in Docker's list of containers, by their IDs.
-fn members(containers: &[Value]) -> BTreeMap<EndpointId, RunningEndpoint> {
+fn members(containers: &[ContainerSummary<IgnoredAny>]) -> BTreeMap<EndpointId, RunningEndpoint> {
     let mut all = BTreeMap::new();
 
     for container in containers {
-        let networks = container["NetworkSettings"]["Networks"].as_object();
-        for (name, endpoint) in networks.into_iter().flatten() {
-            let address = format!(
-                "{}/{}",
-                text(&endpoint["IPAddress"]),
-                endpoint["IPPrefixLen"]
-            );
-            let Ok(address) = address.parse() else {
+        for (name, endpoint) in &container.endpoints {
+            let (Some(id), Some(network_id), Some(address)) =
+                (&endpoint.id, &endpoint.network_id, endpoint.address)
+            else {
                 continue;
             };
 
             let member = RunningEndpoint {
-                container: text(&container["Names"][0])
-                    .trim_start_matches('/')
-                    .to_owned(),
+                container: container.name().to_owned(),
                 network_name: name.clone(),
-                network_id: DockerNetworkId::new(text(&endpoint["NetworkID"])),
-                address,
+                network_id: network_id.clone(),
+                address: Cidr {
+                    addr: address.into(),
+                    prefix_len: endpoint.prefix_len.min(32),
+                },
             };
-            all.insert(EndpointId::new(text(&endpoint["EndpointID"])), member);
+            all.insert(id.clone(), member);
         }
     }
 
@@ -115,7 +108,7 @@ impl Plugin<Endpoints> {
             self.look_up().await?;
         }
 
-        let containers: Vec<Value> = client::get(self.engine()?, "/containers/json").await?;
+        let containers = containers::list(self.engine()?, Selection::Running).await?;
         let mut members = members(&containers);
         self.rename_bridged(&mut members);
         for gone in cut_off.extract_if(.., |id| !members.contains_key(id)) {

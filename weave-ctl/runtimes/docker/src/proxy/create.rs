@@ -10,10 +10,10 @@ use weave_policy::sandbox;
 
 use super::hostname::{add_nameserver, set_hostname};
 use super::object::RawJsonObject;
-use super::rules::{NotAttached, VARIABLE, is_attachable, requested_addresses, wants_dns};
 use super::{ProxyFailure, RewriteSettings};
 use crate::inspect::{WAIT_MOUNT, WAIT_PROGRAM};
-use crate::plugin::network;
+use crate::network;
+use crate::weave_cidr::{NotAttached, VARIABLE, is_attachable, requested_addresses, wants_dns};
 
 /// Fields of the request that describe the container itself rather than its host configuration.
 const CONTAINER_FIELDS: [&str; 26] = [

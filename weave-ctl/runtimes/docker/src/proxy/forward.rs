@@ -52,7 +52,7 @@ impl Proxy {
         let is_streaming = may_become_stream(&request);
         let (ready, after) = self.intercept(request).await?;
 
-        let mut upstream = self.docker.open::<AnyBody>().await?;
+        let mut upstream = self.open::<AnyBody>().await?;
         let sent = Arc::new(Notify::new());
         let request = ready.map(|body| request_body(upstream.stream.clone(), body, sent.clone()));
 
@@ -86,7 +86,7 @@ impl Proxy {
         match after {
             AfterResponse::WaitForAttachment(expected) if response.status().is_success() => {
                 tokio::select! {
-                    attached = expected.wait_for_attachment() => attached?,
+                    attached = expected.wait_for_attachment() => attached.map_err(ProxyFailure::Other)?,
                     // The client has disconnected.
                     () = &mut forward_eof, if !ended => ended = true,
                 }

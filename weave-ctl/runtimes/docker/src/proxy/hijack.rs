@@ -10,11 +10,11 @@ use hyper::ext::ReasonPhrase;
 use hyper::{Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWriteExt as _, ReadBuf};
+use weave_http::client::ConnectionTask;
 use weave_os::stream::Stream;
 
 use super::ProxyFailure;
 use super::shared::SharedStream;
-use crate::http::ConnectionTask;
 
 /// Buffer size per direction, in bytes.
 const BUFFER: usize = 64 << 10;

@@ -7,6 +7,8 @@ use hyper::body::{Body as _, Incoming};
 use hyper::header::CONTENT_LENGTH;
 use hyper::{Request, Response, StatusCode};
 use weave_api_types::Notice;
+use weave_docker_client::MAX_RESPONSE;
+use weave_http::client::read_body;
 use weave_process::problems;
 
 use super::body::{AnyBody, full_body, set_length};
@@ -16,10 +18,8 @@ use super::object::RawJsonObject;
 use super::route::{DockerApiRoute, parameter};
 use super::upstream::has_content_type;
 use super::{Proxy, ProxyFailure, RewriteSettings, exec, start};
-use crate::client::MAX_RESPONSE;
-use crate::http::read_body;
 use crate::lifecycle::PendingStart;
-use crate::plugin::network;
+use crate::network;
 
 /// Maximum size of a request body that the proxy changes, in bytes.
 const REQUEST_LIMIT: usize = 16 << 20;
@@ -75,14 +75,14 @@ impl Proxy {
         let mut passed_over = None;
         let ready = rewrite_body(request, async |body| {
             if create::is_sandbox_on_bridge(&body)? {
-                if self.docker.has_weave_driver(network::NAME).await != Some(true) {
+                if self.has_weave_driver(network::NAME).await? != Some(true) {
                     return Err(ProxyFailure::Unconfined("Docker lacks the network weave"));
                 }
                 return create::move_to_weave(body).map(Some);
             }
 
             if let Some(network) = create::other_network_of_sandbox(&body)?
-                && self.docker.has_weave_driver(&network).await != Some(true)
+                && self.has_weave_driver(&network).await? != Some(true)
             {
                 return Err(ProxyFailure::Unconfined(
                     "its network is not one of weave's",
@@ -102,7 +102,7 @@ impl Proxy {
         let Some(network) = passed_over else {
             return Ok((ready, AfterResponse::Nothing));
         };
-        if self.docker.has_weave_driver(&network).await != Some(false) {
+        if self.has_weave_driver(&network).await? != Some(false) {
             // The container's network doesn't appear to be a foreign one, so clear any earlier
             // warning.
             problems::set_notice("proxy", None);
@@ -126,7 +126,7 @@ impl Proxy {
     /// Returns the image that a request names. If the image is missing and containers are attached
     /// on request only, returns an empty image, which leaves it to Docker to report the error.
     async fn image_of(&self, request: &RawJsonObject) -> Result<ImageDefaults, ProxyFailure> {
-        match self.docker.image(&request.text("Image")?).await {
+        match self.image(&request.text("Image")?).await {
             Err(ProxyFailure::NoImage(_)) if !self.settings.default_ipalloc => {
                 Ok(ImageDefaults::default())
             }
@@ -139,7 +139,7 @@ impl Proxy {
         request: Request<Incoming>,
         name_or_id: &str,
     ) -> Result<UpstreamRequest, ProxyFailure> {
-        let container = self.docker.container(name_or_id).await?;
+        let container = self.container(name_or_id).await?;
         let requested = container.requested_addresses(self.settings.default_ipalloc);
         if !container.has_wait_mount || requested.is_err() {
             return Ok(unchanged(request));
@@ -153,7 +153,7 @@ impl Proxy {
         request: Request<Incoming>,
         name_or_id: &str,
     ) -> Result<(UpstreamRequest, AfterResponse), ProxyFailure> {
-        let container = self.docker.container(name_or_id).await?;
+        let container = self.container(name_or_id).await?;
         if !container.uses_wait_program() {
             return Ok((unchanged(request), AfterResponse::Nothing));
         }

@@ -13,12 +13,12 @@ use std::path::{Path, PathBuf};
 
 use socket2::Socket;
 use tokio::net::{TcpListener, UnixListener};
+use weave_docker_client::EngineAddress;
 use weave_os::stream::Stream;
 use weave_os::unix_socket::{self, SocketAccess};
 use weave_sockets::{SocketClaim, SocketKey};
 
-use super::listen_address::ListenAddress;
-use crate::engine::EngineAddress;
+use crate::listen_address::ListenAddress;
 
 /// Permissions of the proxy's socket if they cannot be copied from Docker's own socket.
 const SOCKET_MODE: u32 = 0o660;

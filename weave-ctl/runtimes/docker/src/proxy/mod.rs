@@ -2,8 +2,8 @@
 //! through it.
 //!
 //! `serve` accepts connections, `forward` passes requests to Docker, and `intercept` picks the
-//! requests to rewrite. The rewrites are pure functions in `create`, `start`, `exec`, `inspect`,
-//! `hostname` and `rules`.
+//! requests to rewrite. The rewrites are pure functions in `create`, `start`, `exec`, `inspect`
+//! and `hostname`.
 //!
 //! # Design
 //!
@@ -35,10 +35,8 @@ mod hostname;
 mod inspect;
 mod intercept;
 mod listen;
-mod listen_address;
 mod object;
 mod route;
-pub mod rules;
 mod serve;
 mod shared;
 mod start;
@@ -55,11 +53,11 @@ pub use hostname::{DnsSettings, HostnameRules};
 use hyper::StatusCode;
 pub use inspect::ContainerAddress;
 pub use listen::{InheritedSocket, ListenError, ProxyListeners};
-pub use listen_address::{InvalidListenAddress, ListenAddress};
+use weave_docker_client::{DockerError, EngineAddress};
+use weave_http::client::TransportError;
 
-use super::engine::EngineAddress;
-use super::http::TransportError;
 use super::lifecycle::LifecycleHandle;
+pub use super::listen_address::{InvalidListenAddress, ListenAddress};
 use super::wait_directories::WaitDirectories;
 
 /// Settings for the changes to containers.
@@ -159,8 +157,16 @@ impl From<TransportError> for ProxyFailure {
             TransportError::Request(why) => Self::Request(why),
             TransportError::TooLong(limit) => Self::TooLong(limit),
             TransportError::Body(why) => Self::Body(why),
-            TransportError::Json(error) => Self::Json(error),
-            TransportError::Timeout(error) => Self::Request(error.to_string()),
+        }
+    }
+}
+
+impl From<DockerError> for ProxyFailure {
+    fn from(error: DockerError) -> Self {
+        match error {
+            DockerError::Refused(message) => Self::Other(message),
+            DockerError::Invalid(error) => Self::Json(error),
+            DockerError::Unreachable(error) => error.into(),
         }
     }
 }

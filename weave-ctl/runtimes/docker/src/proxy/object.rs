@@ -7,8 +7,7 @@ use std::fmt;
 use serde::de::{DeserializeOwned, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
-
-use crate::inspect::StringOrList;
+use weave_docker_client::containers::StringOrList;
 
 /// JSON object whose values stay unparsed until they are read. As in Docker, keys are
 /// case-insensitive, and the last of duplicate keys wins.

@@ -4,8 +4,8 @@
 use super::create::mount_wait_directory;
 use super::hostname::{add_nameserver, search_domain};
 use super::object::RawJsonObject;
-use super::rules::is_attachable;
 use super::{ProxyFailure, RewriteSettings};
+use crate::weave_cidr::is_attachable;
 
 const HOST_CONFIG: &str = "HostConfig";
 

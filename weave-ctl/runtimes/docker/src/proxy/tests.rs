@@ -12,6 +12,7 @@ use tokio::task::JoinHandle;
 use weave_containers::{CallAnswer, TrackerEvent};
 
 use super::*;
+use crate::inspect::tests::inspection;
 use crate::lifecycle::Inbox;
 
 /// Returns the settings of the examples in the specification.
@@ -502,7 +503,14 @@ async fn requests_to_create_a_container_are_rewritten() {
 }
 
 /// Inspection of a container whose command waits in `/w/w`.
-const WAITING: &str = r#"{"Id":"abc","Config":{"Entrypoint":["/w/w","e"],"Hostname":"h"},"HostConfig":{"NetworkMode":"default"},"Mounts":[{"Destination":"/w"}]}"#;
+fn waiting() -> String {
+    let changes = serde_json::json!({
+        "Config": {"Entrypoint": ["/w/w", "e"], "Hostname": "h"},
+        "Mounts": [{"Destination": "/w", "RW": false}],
+    });
+
+    inspection(changes).to_string()
+}
 
 #[tokio::test]
 async fn response_to_a_start_waits_for_the_attachment() {
@@ -521,7 +529,7 @@ async fn response_to_a_start_waits_for_the_attachment() {
 
         assert!(
             fixture
-                .serve(&json("200 OK", WAITING))
+                .serve(&json("200 OK", &waiting()))
                 .await
                 .starts_with("GET /containers/ab/json ")
         );
@@ -557,7 +565,7 @@ async fn response_to_a_start_waits_for_the_attachment() {
         .write_all(b"POST /containers/ab/restart HTTP/1.1\r\nHost: docker\r\n\r\n")
         .await
         .unwrap();
-    fixture.serve(&json("200 OK", WAITING)).await;
+    fixture.serve(&json("200 OK", &waiting())).await;
     fixture.serve("HTTP/1.1 304 Not Modified\r\n\r\n").await;
     assert!(read_head(&mut client).await.starts_with("HTTP/1.1 304 "));
     fixture.inbox.recv().await.unwrap();
@@ -578,7 +586,7 @@ async fn response_to_a_start_waits_for_the_attachment() {
 #[tokio::test]
 async fn bodies_of_starts_and_execs_are_rewritten() {
     let fixture = Fixture::new().await;
-    let own = r#"{"Id":"abc","Config":{"Entrypoint":["e"]}}"#;
+    let own = &inspection(serde_json::json!({"Config": {"Entrypoint": ["e"]}})).to_string();
     for (path, kind, container, body, expected) in [
         (
             "start",
@@ -587,13 +595,19 @@ async fn bodies_of_starts_and_execs_are_rewritten() {
             r#"{"HostConfig":{}}"#,
             None,
         ),
-        ("start", "text/plain", WAITING, r#"{"HostConfig":{}}"#, None),
-        ("start", "application/json", WAITING, "null", None),
-        ("start", "application/json", WAITING, "{}", None),
+        (
+            "start",
+            "text/plain",
+            &waiting(),
+            r#"{"HostConfig":{}}"#,
+            None,
+        ),
+        ("start", "application/json", &waiting(), "null", None),
+        ("start", "application/json", &waiting(), "{}", None),
         (
             "start",
             "application/json",
-            WAITING,
+            &waiting(),
             r#"{"HostConfig":{}}"#,
             Some(
                 r#"{"HostConfig":{"Binds":["/vols/w:/w:ro"],"Dns":["172.17.0.1"],"DnsSearch":["."]}}"#,
@@ -603,7 +617,7 @@ async fn bodies_of_starts_and_execs_are_rewritten() {
         (
             "exec",
             "application/json",
-            WAITING,
+            &waiting(),
             r#"{"Cmd":["ls"]}"#,
             Some(r#"{"Cmd":["/w/w","ls"]}"#),
         ),

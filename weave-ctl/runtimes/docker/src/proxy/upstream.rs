@@ -4,17 +4,28 @@
 use hyper::body::{Body, Bytes, Incoming};
 use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper::header::CONTENT_TYPE;
-use hyper::{Method, Response, StatusCode};
-use serde::de::DeserializeOwned;
+use hyper::{Response, StatusCode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use weave_docker_client::images::ImageDetails;
+use weave_docker_client::networks::Network;
+use weave_http::client::{ConnectionTask, handshake};
 
-use super::ProxyFailure;
 use super::create::ImageDefaults;
 use super::shared::SharedStream;
-use crate::client::{self, DockerError, check_status};
-use crate::engine::EngineAddress;
-use crate::http::{ConnectionTask, exchange, handshake};
-use crate::image::ImageResponse;
+use super::{Proxy, ProxyFailure};
 use crate::inspect::DockerContainer;
+
+/// Characters that are escaped in a path. Existing escapes stay.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~')
+    .remove(b'/')
+    .remove(b':')
+    .remove(b'@')
+    .remove(b'%')
+    .remove(b'+');
 
 /// HTTP connection to the Docker engine.
 pub(super) struct UpstreamConnection<B> {
@@ -24,7 +35,7 @@ pub(super) struct UpstreamConnection<B> {
     pub(super) task: ConnectionTask,
 }
 
-impl EngineAddress {
+impl Proxy {
     /// Opens a connection for one request, which keeps the letter case of header names.
     pub(super) async fn open<B>(&self) -> Result<UpstreamConnection<B>, ProxyFailure>
     where
@@ -32,9 +43,7 @@ impl EngineAddress {
             + Send
             + 'static,
     {
-        let connected = self.connect().await;
-        let stream =
-            SharedStream::new(connected.map_err(|e| ProxyFailure::Connect(e.to_string()))?);
+        let stream = SharedStream::new(self.docker.connect().await?);
 
         let mut http = Builder::new();
         http.preserve_header_case(true).title_case_headers(true);
@@ -47,65 +56,40 @@ impl EngineAddress {
         })
     }
 
-    /// Sends a GET request in the engine's newest API version. `missing` is the failure for status 404.
-    async fn get<T: DeserializeOwned>(
-        &self,
-        path: &str,
-        missing: ProxyFailure,
-    ) -> Result<T, ProxyFailure> {
-        let request = client::json_request(Method::GET, path, None)?;
-        let answer = async {
-            let mut upstream = self.open().await?;
-            match check_status(exchange(&mut upstream.sender, request).await?).await {
-                Ok(response) => Ok(client::parse(response).await?),
-                Err(DockerError::NotFound(_)) => Err(missing),
-                Err(DockerError::Refused(message)) => Err(ProxyFailure::Other(message)),
-                Err(DockerError::Unreachable(error)) => Err(error.into()),
-            }
-        };
-
-        client::in_time(answer).await
-    }
-
     /// Inspects a container, given its name, ID or the beginning of its ID.
     pub(super) async fn container(
         &self,
         name_or_id: &str,
     ) -> Result<DockerContainer, ProxyFailure> {
         let path = format!("/containers/{}/json", escape(name_or_id));
-        self.get(&path, ProxyFailure::NoContainer(name_or_id.to_owned()))
-            .await
+        let found = self.docker.find(&path).await?;
+
+        found.ok_or_else(|| ProxyFailure::NoContainer(name_or_id.to_owned()))
     }
 
-    /// Returns whether a network has one of weave's drivers; `None` if Docker does not describe it.
-    pub(super) async fn has_weave_driver(&self, name: &str) -> Option<bool> {
+    /// Returns whether a network has one of weave's drivers; `None` if there is no such network.
+    pub(super) async fn has_weave_driver(&self, name: &str) -> Result<Option<bool>, ProxyFailure> {
         let path = format!("/networks/{}", escape(name));
-        let found: Result<serde_json::Value, _> =
-            self.get(&path, ProxyFailure::Other(String::new())).await;
-        let network = found.ok()?;
+        let found: Option<Network> = self.docker.find(&path).await?;
 
         // A named network is a bridge with weave's IPAM driver.
-        let drivers = [network.get("Driver")?, &network["IPAM"]["Driver"]];
-        Some(
-            drivers
-                .iter()
-                .any(|driver| driver.to_string().contains("weave")),
-        )
+        Ok(found.map(|network| {
+            network.driver.contains("weave") || network.ipam.driver.contains("weave")
+        }))
     }
 
     /// Inspects an image.
     pub(super) async fn image(&self, name: &str) -> Result<ImageDefaults, ProxyFailure> {
         let path = format!("/images/{}/json", escape(name));
-        let found: ImageResponse<ImageDefaults> = self
-            .get(&path, ProxyFailure::NoImage(name.to_owned()))
-            .await?;
-        Ok(found.config.unwrap_or_default())
+        let found: Option<ImageDetails<ImageDefaults>> = self.docker.find(&path).await?;
+
+        let image = found.ok_or_else(|| ProxyFailure::NoImage(name.to_owned()))?;
+        Ok(image.config)
     }
 }
 
-/// Escapes text for a URL path. Existing escapes stay.
 fn escape(text: &str) -> String {
-    crate::http::percent_encode(text, b"-._~/:@%+")
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
 
 /// True if the content type of a message is `wanted`.

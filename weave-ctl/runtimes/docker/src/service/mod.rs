@@ -21,36 +21,17 @@ use tokio::task::JoinHandle;
 use weave_api_types::Report;
 use weave_containers::TrackerEvent;
 use weave_endpoints::Endpoints;
-use weave_types::paths::Paths;
 
+use crate::container_dns::ContainerDns;
 use crate::lifecycle::{DockerHost, EngineFollower, Lifecycle, LifecycleHandle};
-use crate::options::{PluginOptions, ProxyOptions, driver_name};
-use crate::plugin::container_dns::ContainerDns;
+use crate::network::WeaveNetworkKeeper;
+pub use crate::options::DockerSettings;
+use crate::options::{PluginOptions, driver_name};
 use crate::plugin::driver::ContainerServices;
-use crate::plugin::network::WeaveNetworkKeeper;
 use crate::{DockerError, EngineUrl};
 
 /// Time limit for the first reply of Docker.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Launch options that concern Docker.
-#[derive(Clone, Debug)]
-pub struct DockerSettings {
-    /// Address of the Docker engine; `None` if Docker is not used.
-    pub api: Option<EngineUrl>,
-    /// Network plugins; `None` if they are disabled.
-    pub plugin: Option<PluginOptions>,
-    /// API proxy, and options for the containers that it attaches.
-    pub proxy: ProxyOptions,
-    /// Name of Docker's bridge.
-    pub bridge: String,
-    /// Whether a supervisor restarts the daemon.
-    pub managed: bool,
-    /// Whether a standby process keeps the containers' DNS sockets when the daemon ends.
-    pub standby: bool,
-    /// Directories for state and run-time files.
-    pub paths: Paths,
-}
 
 /// Services that have passed all checks, but do not run yet.
 pub struct PreparedDockerServices {
@@ -84,7 +65,7 @@ pub struct RunningDockerServices {
 /// Checks that Docker answers within a time limit. Exceeding it isn't recorded as a problem for
 /// `weave status`, because Docker may just be starting slowly.
 async fn check_docker(api: &EngineUrl, limit: Duration) -> Result<(), DockerError> {
-    let answer = tokio::time::timeout(limit, crate::plugin::network::check(api)).await;
+    let answer = tokio::time::timeout(limit, crate::network::check(api)).await;
     answer.unwrap_or_else(|_| Err(DockerError::Refused("no answer".to_owned())))
 }
 

@@ -21,11 +21,12 @@ use weave_sockets::{SocketClaim, SocketKey};
 
 use super::{DOCKER_TIMEOUT, DockerSettings, check_docker, inherited, stopped, until};
 use crate::lifecycle::LifecycleHandle;
+use crate::network;
 use crate::options::{PluginOptions, driver_name};
 use crate::plugin::backlog::{Backlog, ContainerRestarter};
 use crate::plugin::driver::{ContainerServices, DriverScope, NetworkDriver, Plugin};
 use crate::plugin::record::PluginRecord;
-use crate::plugin::{network, server};
+use crate::plugin::server;
 
 /// Time limit for Docker to create the network `weave` before the daemon reports readiness.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(20);

@@ -10,21 +10,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
+use regex::Regex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
 use weave_container_net::ps;
+use weave_docker_client::EngineAddress;
+use weave_docker_client::tls::acceptor;
 use weave_endpoints::Endpoints;
 use weave_host_net::bridge;
 use weave_netlink::{Netns, mac_text};
 
 use super::{DOCKER_TIMEOUT, DockerSettings, check_docker, is_awaited};
 use crate::EngineUrl;
-use crate::engine::EngineAddress;
 use crate::lifecycle::LifecycleHandle;
 use crate::options::ActivationMode;
-use crate::proxy::{self, ContainerAddress, DnsSettings, InheritedSocket, Proxy, ProxyListeners};
-use crate::tls::acceptor;
+use crate::proxy::{
+    self, ContainerAddress, DnsSettings, HostnameRules, InheritedSocket, Proxy, ProxyListeners,
+};
 use crate::wait_directories::WaitDirectories;
 
 /// Shorter time limit for Docker's first reply. It applies if a service manager is waiting for the
@@ -195,7 +198,11 @@ impl PreparedProxy {
                     address: None,
                     domain,
                 }),
-                hostname: options.hostname_rules()?,
+                hostname: HostnameRules {
+                    label: options.hostname_label.clone(),
+                    pattern: Regex::new(&options.hostname_match)?,
+                    replacement: options.hostname_replacement.clone(),
+                },
                 directories: self.directories,
                 rewrite_inspect: options.rewrite_inspect,
             },

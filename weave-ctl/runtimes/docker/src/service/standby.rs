@@ -11,29 +11,27 @@ use std::path::Path;
 use std::sync::Arc;
 
 use weave_container_net::ContainerError;
+use weave_docker_client::containers::{self, Selection};
 use weave_http::Listener;
 use weave_sockets::SocketKey;
+use weave_types::file_names::DOCKER_NETWORKS;
 
-use crate::EngineUrl;
+pub use crate::container_dns::end_redirect;
 use crate::inspect::DockerContainer;
-use crate::lookup::{self, ContainerSelection};
+use crate::lookup;
+use crate::network_records::DockerNetworkStore;
 use crate::options::{MESH_SOCKET, SOCKET};
 use crate::placement::SavedPlacement;
-use crate::plugin::backlog::{Backlog, REFUSED, REMOVALS};
-pub use crate::plugin::container_dns::end_redirect;
+use crate::plugin::backlog::Backlog;
 use crate::plugin::driver::{NetworkDriver, Plugin};
-use crate::plugin::options::{DockerNetworkStore, FILE_NAME};
 use crate::plugin::server;
 use crate::plugin::standby::StandbyBackend;
-
-/// Files in the data directory that describe Docker's state, as opposed to this host's membership
-/// in the cluster.
-pub const FILES: [&str; 3] = [FILE_NAME, REMOVALS, REFUSED];
+use crate::{DockerError, EngineUrl};
 
 /// Returns whether Docker has networks that use weave's drivers. A damaged list counts as true.
 #[must_use]
 pub fn has_networks(data_dir: &Path) -> bool {
-    let text = std::fs::read(data_dir.join(FILE_NAME));
+    let text = std::fs::read(data_dir.join(DOCKER_NETWORKS));
     text.is_ok_and(|text| text != b"{}")
 }
 
@@ -41,61 +39,71 @@ pub fn has_networks(data_dir: &Path) -> bool {
 /// damaged.
 #[must_use]
 pub fn describe_networks(data_dir: &Path) -> Vec<String> {
-    DockerNetworkStore::load(data_dir.join(FILE_NAME)).descriptions()
+    DockerNetworkStore::load(data_dir.join(DOCKER_NETWORKS)).descriptions()
 }
 
 /// Returns the names of the bridge devices that Docker creates for named networks. These devices
 /// survive both the daemon's exit and a reset.
 #[must_use]
 pub fn bridge_names(data_dir: &Path) -> Vec<String> {
-    let mut networks = DockerNetworkStore::load(data_dir.join(FILE_NAME)).all();
+    let mut networks = DockerNetworkStore::load(data_dir.join(DOCKER_NETWORKS)).all();
     networks.retain(|_, known| known.is_bridge());
 
     networks.keys().map(|id| format!("br-{id:.12}")).collect()
 }
 
 /// Returns whether a running container of the engine at `host` was started with a `--dns` that
-/// `is_wanted` accepts. Returns false if the engine is unreachable.
-pub async fn uses_nameserver(host: &EngineUrl, is_wanted: impl Fn(Ipv4Addr) -> bool) -> bool {
-    // Don't send a request to a stopped engine, because systemd's socket activation would start it.
-    if !is_engine_running() {
-        return false;
-    }
+/// `is_wanted` accepts.
+///
+/// # Errors
+/// If the engine runs, but could not tell.
+pub async fn uses_nameserver(
+    host: &EngineUrl,
+    is_wanted: impl Fn(Ipv4Addr) -> bool,
+) -> Result<bool, DockerError> {
+    let running = inspect_all(host, Selection::Running).await?;
 
-    for id in lookup::list(host, ContainerSelection::Running)
-        .await
-        .unwrap_or_default()
-    {
-        if let Ok(container) = lookup::inspect_alone(host, id.as_str()).await
-            && has_nameserver(&container, &is_wanted)
-        {
-            return true;
-        }
-    }
-
-    false
+    Ok(running
+        .iter()
+        .any(|container| has_nameserver(container, &is_wanted)))
 }
 
 /// Describes what containers would lose without weave. This covers containers that use the proxy or
 /// `weave dns-args`, Compose projects, and sandboxes. `is_ours` recognizes the addresses of weave's
-/// DNS server. Returns nothing if the engine is unreachable.
-pub async fn container_losses(host: &EngineUrl, is_ours: impl Fn(Ipv4Addr) -> bool) -> Vec<String> {
+/// DNS server.
+///
+/// # Errors
+/// If the engine runs, but could not tell.
+pub async fn container_losses(
+    host: &EngineUrl,
+    is_ours: impl Fn(Ipv4Addr) -> bool,
+) -> Result<Vec<String>, DockerError> {
     let mut losses = Vec::new();
-    if !is_engine_running() {
-        return losses;
+
+    for container in inspect_all(host, Selection::All).await? {
+        losses.extend(describe_loss(&container, &is_ours));
+        losses.extend(project_loss(&container));
     }
 
-    for id in lookup::list(host, ContainerSelection::All)
-        .await
-        .unwrap_or_default()
-    {
-        if let Ok(container) = lookup::inspect_alone(host, id.as_str()).await {
-            losses.extend(describe_loss(&container, &is_ours));
-            losses.extend(project_loss(&container));
-        }
+    Ok(losses)
+}
+
+/// Inspects the selected containers; none if the engine is stopped.
+async fn inspect_all(
+    host: &EngineUrl,
+    selection: Selection<'_>,
+) -> Result<Vec<DockerContainer>, DockerError> {
+    let mut all = Vec::new();
+    // Don't send a request to a stopped engine, because systemd's socket activation would start it.
+    if host.is_missing_socket() || !is_engine_running() {
+        return Ok(all);
     }
 
-    losses
+    for id in containers::ids(host, selection).await? {
+        all.extend(containers::find::<DockerContainer>(host, id.as_str()).await?);
+    }
+
+    Ok(all)
 }
 
 /// Inspects the container with this full ID. Returns `None` if it is not one of Docker's.
@@ -211,7 +219,7 @@ pub async fn serve(
             backlog: backlog.clone(),
             docker: None,
             drivers: Vec::new(),
-            networks: Arc::new(DockerNetworkStore::load(data_dir.join(FILE_NAME))),
+            networks: Arc::new(DockerNetworkStore::load(data_dir.join(DOCKER_NETWORKS))),
             changes: Default::default(),
             promised: Default::default(),
             latest: Default::default(),

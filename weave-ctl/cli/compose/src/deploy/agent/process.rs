@@ -29,7 +29,7 @@ pub(super) fn docker(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> 
     let mut command = Command::new("docker");
     command
         .args(arguments)
-        .env("DOCKER_HOST", engine::url())
+        .env("DOCKER_HOST", engine::url().as_str())
         .env_remove("DOCKER_CONTEXT");
     command.stdin(Stdio::null()).kill_on_drop(true);
 
@@ -93,7 +93,7 @@ pub(super) async fn find_compose(project: &str) -> Result<Compose, Failure> {
 pub(super) fn compose_without_model(compose: &Compose) -> Command {
     let mut command = compose.command(&[]);
     command
-        .env("DOCKER_HOST", engine::url())
+        .env("DOCKER_HOST", engine::url().as_str())
         .env_remove("DOCKER_CONTEXT");
     command.env_remove("COMPOSE_FILE").current_dir("/");
 

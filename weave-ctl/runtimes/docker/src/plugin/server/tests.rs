@@ -16,9 +16,9 @@ use weave_types::address::{Address, Cidr};
 use weave_types::network::{Network, NetworkSpec};
 
 use super::*;
+use crate::network_records::{DockerNetworkKind, DockerNetworkRecord, DockerNetworkStore};
 use crate::plugin::backlog::Backlog;
 use crate::plugin::driver::DriverScope;
-use crate::plugin::options::{DockerNetworkKind, DockerNetworkRecord, DockerNetworkStore};
 
 /// Address backend that records all calls and gives out addresses of `10.32.0.0/12`.
 #[derive(Clone, Default)]

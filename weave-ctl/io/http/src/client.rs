@@ -24,12 +24,6 @@ pub enum TransportError {
     /// Incomplete body.
     #[error("{0}")]
     Body(String),
-    /// Body that is not the expected JSON.
-    #[error(transparent)]
-    Json(#[from] serde_json::Error),
-    /// No response within the timeout.
-    #[error(transparent)]
-    Timeout(#[from] weave_process::time_limit::TimedOut),
 }
 
 /// Background task that drives a connection; dropping it closes the connection.
@@ -75,20 +69,6 @@ pub async fn exchange(
     let failed = |e: hyper::Error| TransportError::Request(e.to_string());
     sender.ready().await.map_err(failed)?;
     sender.send_request(request).await.map_err(failed)
-}
-
-/// Percent-encodes all bytes of a text but letters, digits and those in `kept`.
-#[must_use]
-pub fn percent_encode(text: &str, kept: &[u8]) -> String {
-    text.bytes()
-        .map(|byte| {
-            if byte.is_ascii_alphanumeric() || kept.contains(&byte) {
-                char::from(byte).to_string()
-            } else {
-                format!("%{byte:02X}")
-            }
-        })
-        .collect()
 }
 
 /// Reads a whole body of at most `limit` bytes.

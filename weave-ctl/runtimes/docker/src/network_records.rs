@@ -5,7 +5,7 @@
 //! `DockerNetworkRecord` for each network that uses one of weave's drivers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
@@ -14,14 +14,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tokio::sync::{Notify, watch};
 use weave_containers::DockerNetworkId;
+use weave_docker_client::networks::Subnet;
 use weave_types::address::{Address, Cidr};
 use weave_types::network;
 
-use super::ipam::AddressPool;
-use super::server::PluginRequest;
-
-/// File name in the data directory.
-pub const FILE_NAME: &str = "weave-networks.json";
 /// Option that gives a network a multicast route.
 pub(crate) const MULTICAST: &str = "works.weave.multicast";
 /// Option that sets the MTU of a Docker bridge.
@@ -40,11 +36,11 @@ pub(crate) const ANNOUNCEMENTS: &str = "com.docker.network.advertise_addr_nmsgs"
 /// free. weave allocates from the whole subnet, so such addresses must be reserved explicitly.
 pub const STATIC_ADDRESSES: &str = "works.weave.static-addresses";
 /// Key under which Docker passes the options of `docker network create`.
-const GENERIC: &str = "com.docker.network.generic";
+pub(crate) const GENERIC: &str = "com.docker.network.generic";
 
 /// Source of a Docker network's addresses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum DockerNetworkKind {
+pub(crate) enum DockerNetworkKind {
     /// weave allocates them, in the default network.
     Default,
     /// weave allocates them, in a named network, for its own network driver. Such networks come
@@ -65,31 +61,31 @@ pub(super) enum DockerNetworkKind {
 /// Saved description of a Docker network that uses one of weave's drivers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DockerNetworkRecord {
-    pub(super) kind: DockerNetworkKind,
+    pub(crate) kind: DockerNetworkKind,
     /// Docker's name, once that is known.
     pub(crate) name: Option<String>,
     pub(crate) internal: bool,
     /// Option [`MULTICAST`].
-    pub(super) multicast: Option<bool>,
+    pub(crate) multicast: Option<bool>,
     /// IPv4 subnets, as Docker shows them.
     pub(crate) subnets: Vec<Cidr>,
-    pub(super) gateway: Option<Address>,
+    pub(crate) gateway: Option<Address>,
     /// Gateway and auxiliary addresses.
-    pub(super) reserved: BTreeSet<Address>,
+    pub(crate) reserved: BTreeSet<Address>,
     /// Option [`STATIC_ADDRESSES`].
     #[serde(default)]
-    pub(super) static_addresses: BTreeSet<Address>,
+    pub(crate) static_addresses: BTreeSet<Address>,
     /// Subnet of the named network, set once this host has registered as a user of it.
-    pub(super) held: Option<Cidr>,
+    pub(crate) held: Option<Cidr>,
     /// Time of `CreateNetwork`, if this process has answered it.
     #[serde(skip)]
-    pub(super) created: Option<Instant>,
+    pub(crate) created: Option<Instant>,
 }
 
 impl DockerNetworkRecord {
     /// Creates a record from a network's driver options. `option` looks up an option's value by
     /// name.
-    pub(super) fn with_options<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Self {
+    pub(crate) fn with_options<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Self {
         let listed = option(STATIC_ADDRESSES).unwrap_or_default().split(',');
         Self {
             static_addresses: listed.map(str::trim).filter_map(address).collect(),
@@ -97,27 +93,23 @@ impl DockerNetworkRecord {
         }
     }
 
-    /// As [`Self::with_options`], for a `CreateNetwork` request.
-    pub(super) fn of_request(request: &PluginRequest) -> Self {
-        Self::with_options(|name| request.option(GENERIC)?.get(name)?.as_str())
-    }
-
-    /// Adds an IPv4 subnet, and ignores any other. `auxiliary` is a JSON object that maps names to
-    /// addresses.
-    pub(super) fn add_subnet(&mut self, subnet: &str, gateway: &str, auxiliary: &Value) {
-        let Ok(subnet) = subnet.parse() else { return };
+    /// Adds a subnet, unless it is one of IPv6 addresses.
+    pub(crate) fn add_subnet(&mut self, config: &Subnet) {
+        let Some(subnet) = config.ipv4() else { return };
+        let ipv4 = |address: &IpAddr| match address {
+            IpAddr::V4(address) => Some(Address::from(*address)),
+            IpAddr::V6(_) => None,
+        };
 
         self.subnets.push(subnet);
-        self.gateway = address(gateway);
+        self.gateway = config.gateway.as_ref().and_then(ipv4);
         self.reserved.extend(self.gateway);
-
-        let auxiliary = auxiliary.as_object().into_iter().flatten();
         self.reserved
-            .extend(auxiliary.filter_map(|(_, value)| address(value.as_str()?)));
+            .extend(config.auxiliary.iter().filter_map(ipv4));
     }
 
     /// Returns the kind of a network with weave's IPAM driver.
-    pub(super) fn kind_in(&self, table: &network::Networks) -> DockerNetworkKind {
+    pub(crate) fn kind_in(&self, table: &network::Networks) -> DockerNetworkKind {
         if self.subnets.iter().any(|subnet| table.admits(*subnet)) {
             DockerNetworkKind::Named
         } else {
@@ -126,7 +118,7 @@ impl DockerNetworkRecord {
     }
 
     /// Returns whether the network is meant to be a named network.
-    pub(super) fn is_named(&self) -> bool {
+    pub(crate) fn is_named(&self) -> bool {
         matches!(
             self.kind,
             DockerNetworkKind::Named | DockerNetworkKind::Bridge
@@ -140,27 +132,21 @@ impl DockerNetworkRecord {
 
     /// Returns whether the network must be looked up in Docker's API before containers can start on
     /// it.
-    pub(super) fn needs_lookup(&self) -> bool {
+    pub(crate) fn needs_lookup(&self) -> bool {
         self.name.is_none() && (self.is_named() || self.kind == DockerNetworkKind::Unchecked)
     }
 
     /// Fills in the fields that are only available from Docker's API.
-    pub(super) fn complete(&mut self, described: Self) {
+    pub(crate) fn complete(&mut self, described: Self) {
         self.name = described.name;
         if self.kind == DockerNetworkKind::Unchecked {
             self.kind = described.kind;
         }
     }
-
-    /// Returns whether the network is meant to be a named network, and has this pool.
-    pub(super) fn has_pool(&self, pool: AddressPool) -> bool {
-        self.is_named()
-            && matches!(pool, AddressPool::V4(subnet, _) if self.subnets.contains(&subnet))
-    }
 }
 
 /// Parses an IPv4 address, to which Docker may append a prefix length.
-pub(super) fn address(text: &str) -> Option<Address> {
+fn address(text: &str) -> Option<Address> {
     let ip: Ipv4Addr = text.split('/').next()?.parse().ok()?;
     Some(ip.into())
 }
@@ -212,21 +198,21 @@ impl DockerNetworkStore {
             .collect()
     }
 
-    /// Returns the networks for which [`DockerNetworkRecord::has_pool`] is true.
-    pub(super) fn with_pool(
+    /// Returns the networks that `is_wanted` accepts.
+    pub(crate) fn matching(
         &self,
-        pool: AddressPool,
+        is_wanted: impl Fn(&DockerNetworkRecord) -> bool,
     ) -> BTreeMap<DockerNetworkId, DockerNetworkRecord> {
         self.networks
             .borrow()
             .iter()
-            .filter(|(_, known)| known.has_pool(pool))
+            .filter(|(_, known)| is_wanted(known))
             .map(|(id, known)| (id.clone(), known.clone()))
             .collect()
     }
 
     /// Returns whether any Docker network represents the named network `name`.
-    pub(super) fn has_named(&self, name: &str) -> bool {
+    pub(crate) fn has_named(&self, name: &str) -> bool {
         self.networks
             .borrow()
             .values()
@@ -234,7 +220,7 @@ impl DockerNetworkStore {
     }
 
     /// Returns how often [`Self::remove`] has been called.
-    pub(super) fn removals(&self) -> usize {
+    pub(crate) fn removals(&self) -> usize {
         self.removals.load(Ordering::SeqCst)
     }
 
@@ -245,14 +231,14 @@ impl DockerNetworkStore {
     }
 
     /// Adds a network, unless it is known.
-    pub(super) fn add(&self, id: &DockerNetworkId, known: DockerNetworkRecord) {
+    pub(crate) fn add(&self, id: &DockerNetworkId, known: DockerNetworkRecord) {
         self.update(|networks| {
             networks.entry(id.clone()).or_insert(known);
         });
     }
 
     /// Changes a network, if it is known.
-    pub(super) fn change(
+    pub(crate) fn change(
         &self,
         id: &DockerNetworkId,
         change: impl FnOnce(&mut DockerNetworkRecord),
@@ -265,7 +251,7 @@ impl DockerNetworkStore {
     }
 
     /// Removes a network, and returns it.
-    pub(super) fn remove(&self, id: &DockerNetworkId) -> Option<DockerNetworkRecord> {
+    pub(crate) fn remove(&self, id: &DockerNetworkId) -> Option<DockerNetworkRecord> {
         self.removals.fetch_add(1, Ordering::SeqCst);
         let mut removed = None;
         self.update(|networks| removed = networks.remove(id));
@@ -380,7 +366,7 @@ mod tests {
     #[test]
     fn networks_are_read_from_the_file() {
         let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join(FILE_NAME);
+        let file = dir.path().join("networks.json");
         let networks = DockerNetworkStore::load(file.clone());
         let known = DockerNetworkRecord {
             multicast: Some(true),

@@ -154,9 +154,7 @@ pub fn client_directory(lookup: impl Fn(&str) -> Option<String>) -> PathBuf {
 /// Returns the directory of the client certificates if `DOCKER_TLS_VERIFY` asks for TLS, else
 /// `None`.
 pub(super) fn client_directory_if_enabled() -> Option<PathBuf> {
-    std::env::var("DOCKER_TLS_VERIFY")
-        .ok()
-        .filter(|value| !value.is_empty())?;
+    std::env::var_os("DOCKER_TLS_VERIFY").filter(|value| !value.is_empty())?;
 
     Some(client_directory(|name| std::env::var(name).ok()))
 }

@@ -1,22 +1,20 @@
 //! Docker networks of `weave network create` and `weave network rm` (docs/reference/networks.md).
 
-use hyper::Method;
-use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
+
 use weave_api_types::v1::networks::{CreatedNetwork, NetworkInfo};
+use weave_docker_client::networks::{self, BRIDGE, Network, NewIpam, NewNetwork, NewSubnet};
 use weave_types::address::Cidr;
 
-use super::{InspectedNetwork, delete, users};
-use crate::client::{self, DockerError};
-use crate::plugin::listing::BRIDGE;
-use crate::plugin::options::{ANNOUNCEMENTS, MTU, TRUSTED_INTERFACES};
+use crate::DockerError;
+use crate::network::users;
+use crate::network_records::{ANNOUNCEMENTS, MTU, TRUSTED_INTERFACES};
 use crate::plugin::record::PluginRecord;
 
 /// Network that Docker already has.
-#[derive(Debug, Deserialize)]
+#[derive(Debug)]
 pub struct ExistingDockerNetwork {
-    #[serde(flatten)]
-    network: InspectedNetwork,
+    network: Network,
 }
 
 impl ExistingDockerNetwork {
@@ -24,7 +22,7 @@ impl ExistingDockerNetwork {
     #[must_use]
     pub fn mismatch(&self, plugin: &PluginRecord) -> Option<String> {
         let driver = self.network.driver.as_str();
-        let allocator = self.network.ipam["Driver"].as_str().unwrap_or_default();
+        let allocator = self.network.ipam.driver.as_str();
 
         let is_bridge = driver == BRIDGE && allocator == plugin.bridge_ipam;
         let is_from_weave_net = driver == plugin.driver && allocator == plugin.driver;
@@ -43,8 +41,7 @@ impl ExistingDockerNetwork {
     /// happen after a network partition.
     #[must_use]
     pub fn other_subnet(&self, network: &NetworkInfo) -> Option<Cidr> {
-        let text = self.network.ipam["Config"][0]["Subnet"].as_str()?;
-        let own: Cidr = text.parse().ok()?;
+        let own = self.network.ipam.subnets.first()?.ipv4()?;
 
         (own != network.subnet?).then_some(own)
     }
@@ -59,10 +56,10 @@ impl ExistingDockerNetwork {
     ) -> Result<Vec<String>, DockerError> {
         let users = users(plugin.engine()?, &self.network).await?;
         if users.is_empty() {
-            delete(plugin.engine()?, &self.network).await?;
+            networks::remove(plugin.engine()?, self.network.id.as_str()).await?;
         }
 
-        Ok(users.iter().map(|user| user.name().to_owned()).collect())
+        Ok(users.into_iter().map(|user| user.name).collect())
     }
 }
 
@@ -76,10 +73,10 @@ pub async fn find(
 ) -> Result<Option<ExistingDockerNetwork>, DockerError> {
     // Search the full list. Docker's lookup of a single network also matches ID prefixes, and a
     // name such as `db` is a valid prefix.
-    let all: Vec<ExistingDockerNetwork> = client::get(plugin.engine()?, "/networks").await?;
-    Ok(all
-        .into_iter()
-        .find(|existing| existing.network.name == name))
+    let all = networks::list(plugin.engine()?).await?;
+    let found = all.into_iter().find(|network| network.name == name);
+
+    Ok(found.map(|network| ExistingDockerNetwork { network }))
 }
 
 /// Creates the Docker network for a named network.
@@ -87,44 +84,34 @@ pub async fn find(
 /// # Errors
 /// If the engine refuses or is unreachable.
 pub async fn create(plugin: &PluginRecord, created: &CreatedNetwork) -> Result<(), DockerError> {
-    let network = &created.network;
-
-    let mut subnets = vec![json!({"Subnet": network.subnet, "Gateway": network.gateway})];
-    subnets.extend(
-        created
-            .ipv6_subnet
-            .as_ref()
-            .map(|subnet| json!({"Subnet": subnet})),
-    );
-
-    let request = json!({
-        "Name": network.name,
-        "CheckDuplicate": true,
-        "Driver": BRIDGE,
-        "Internal": network.internal,
-        "EnableIPv6": created.ipv6_subnet.is_some(),
-        "IPAM": {"Driver": plugin.bridge_ipam, "Config": subnets},
-        "Options": bridge_options(created),
-    });
-
-    client::send(
-        plugin.engine()?,
-        Method::POST,
-        "/networks/create",
-        Some(&request),
-    )
-    .await
+    networks::create(plugin.engine()?, &request_for(created, &plugin.bridge_ipam)).await
 }
 
-/// Returns the options that Docker's bridge needs for a named network.
+/// Returns the request that creates Docker's bridge for a named network. `allocator` is the name of
+/// weave's IPAM driver.
 #[must_use]
-pub fn bridge_options(created: &CreatedNetwork) -> Map<String, Value> {
-    Map::from_iter([
-        (ANNOUNCEMENTS.to_owned(), "0".into()),
-        (MTU.to_owned(), created.mtu.to_string().into()),
-        (
-            TRUSTED_INTERFACES.to_owned(),
-            created.weave_bridge.clone().into(),
-        ),
-    ])
+pub fn request_for(created: &CreatedNetwork, allocator: &str) -> NewNetwork {
+    let network = &created.network;
+
+    let ipv4 = NewSubnet {
+        subnet: network.subnet.map(|subnet| subnet.to_string()),
+        gateway: network.gateway.map(|gateway| gateway.to_string()),
+        ..NewSubnet::default()
+    };
+    let ipv6 = created.ipv6_subnet.as_ref().map(NewSubnet::new);
+    let ipam = NewIpam {
+        driver: allocator.to_owned(),
+        subnets: [ipv4].into_iter().chain(ipv6).collect(),
+    };
+
+    let mut request = NewNetwork::new(&network.name, BRIDGE, ipam);
+    request.internal = network.internal;
+    request.enable_ipv6 = Some(created.ipv6_subnet.is_some());
+    request.options = BTreeMap::from([
+        (ANNOUNCEMENTS.to_owned(), "0".to_owned()),
+        (MTU.to_owned(), created.mtu.to_string()),
+        (TRUSTED_INTERFACES.to_owned(), created.weave_bridge.clone()),
+    ]);
+
+    request
 }

@@ -6,19 +6,18 @@ use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
-use serde_json::Value;
 use weave_container_net::hosts_file::{self, HostsFileLines};
 use weave_container_net::plugin_pair::{self, PluginInterface};
 use weave_container_net::{ContainerError, gwbridge};
 use weave_containers::{ContainerId, EndpointId};
+use weave_docker_client::networks;
 use weave_endpoints::on_host;
 use weave_host_net::device_names::GWBRIDGE;
 use weave_netlink::{Netlink, Netns, parse_mac, routes};
 use weave_process::problems::ContainerFeature;
-use weave_types::address::network;
 
-use crate::lifecycle::DockerHost;
-use crate::{DockerContainer, client};
+use super::DockerHost;
+use crate::{DockerContainer, lookup};
 
 const HAIRPIN: ContainerFeature = ContainerFeature {
     effect: "weave containers on this host can't reach the published ports at the host's address",
@@ -80,33 +79,27 @@ pub(crate) async fn confine(
         return Ok(());
     };
 
-    let docker = host.engine()?;
-    let path = format!("/networks/{}", GWBRIDGE);
-    let described: Value =
-        client::get(docker, &path)
-            .await
-            .map_err(|error| ContainerError::NoDocker {
-                host: docker.to_string(),
-                reason: error.to_string(),
-            })?;
+    let docker = host.engine().map_err(lookup::no_engine)?;
+    let unanswered = |reason| ContainerError::NoDocker {
+        host: docker.to_string(),
+        reason,
+    };
+    let network = networks::find(docker, GWBRIDGE).await;
+    let network = network.map_err(|error| unanswered(error.to_string()))?;
 
-    let endpoint = &described["Containers"][id.as_str()];
-    let Some(mac) = endpoint["MacAddress"].as_str().and_then(parse_mac) else {
+    let Some(member) = network.and_then(|mut network| network.containers.remove(id)) else {
         // The container has left meanwhile.
         return Ok(());
     };
-
-    let texts = [&endpoint["IPv4Address"], &endpoint["IPv6Address"]];
-    let addresses: Vec<_> = texts
-        .iter()
-        .filter_map(|text| network(text.as_str()?))
-        .collect();
+    let mac = parse_mac(&member.mac_address)
+        .ok_or_else(|| unanswered(format!("no MAC address on {GWBRIDGE}")))?;
+    let addresses: Vec<_> = member.ipv4.into_iter().chain(member.ipv6).collect();
 
     Ok(port.confine(mac, &addresses).await?)
 }
 
 /// Removes an endpoint's lines from the hosts file of the container that it has left.
-pub(super) async fn remove_from_hosts(host: &DockerHost, endpoint: &EndpointId) {
+pub(crate) async fn remove_from_hosts(host: &DockerHost, endpoint: &EndpointId) {
     let endpoint = endpoint.as_str();
     let port = plugin_pair::port(endpoint);
 

@@ -61,7 +61,7 @@ impl WeaveCidr {
 }
 
 /// Returns whether the proxy attaches containers that have this value of `--network`.
-pub(super) fn is_attachable(network_mode: &str) -> bool {
+pub(crate) fn is_attachable(network_mode: &str) -> bool {
     matches!(network_mode, "" | "none" | "default" | "bridge")
 }
 

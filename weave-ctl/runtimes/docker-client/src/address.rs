@@ -6,10 +6,13 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use tokio::net::{TcpStream, UnixStream};
+use weave_http::client::TransportError;
 use weave_os::stream::Stream;
 
-use super::http::TransportError;
-use super::{DEFAULT_HOST, tls};
+use crate::tls;
+
+/// Docker's default socket.
+pub const DEFAULT_HOST: &str = "unix:///var/run/docker.sock";
 
 /// Address of a Docker engine as the user has written it, in `DOCKER_HOST` or `--docker-api`.
 ///
@@ -31,17 +34,25 @@ impl EngineUrl {
         Self(DEFAULT_HOST.to_owned())
     }
 
+    /// Returns `DOCKER_HOST`, or the default socket.
+    #[must_use]
+    pub fn from_environment() -> Self {
+        std::env::var_os("DOCKER_HOST")
+            .and_then(|host| Self::new(&host.to_string_lossy()))
+            .unwrap_or_else(Self::default_socket)
+    }
+
     /// Returns the address as the user has written it.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Returns whether this is a Unix socket that does not exist.
+    /// Returns whether this is a Unix socket that is known not to exist.
     #[must_use]
     pub fn is_missing_socket(&self) -> bool {
         let socket = self.0.strip_prefix("unix://");
-        socket.is_some_and(|socket| !Path::new(socket).exists())
+        socket.is_some_and(|socket| matches!(Path::new(socket).try_exists(), Ok(false)))
     }
 }
 
@@ -55,21 +66,6 @@ impl fmt::Display for EngineUrl {
 #[derive(Debug, thiserror::Error)]
 #[error("weave was launched with an empty --docker-api")]
 pub struct NoEngine;
-
-impl From<NoEngine> for TransportError {
-    fn from(error: NoEngine) -> Self {
-        Self::Connect(error.to_string())
-    }
-}
-
-impl From<NoEngine> for weave_container_net::ContainerError {
-    fn from(error: NoEngine) -> Self {
-        Self::NoDocker {
-            host: "any address".to_owned(),
-            reason: error.to_string(),
-        }
-    }
-}
 
 /// Address of the Docker engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,7 +91,16 @@ impl EngineAddress {
     }
 
     /// Connects. Over TCP, uses TLS if `DOCKER_TLS_VERIFY` is set, as Docker's own client does.
-    pub(super) async fn connect(&self) -> io::Result<Box<dyn Stream>> {
+    ///
+    /// # Errors
+    /// If the engine does not accept the connection, or the TLS handshake fails.
+    pub async fn connect(&self) -> Result<Box<dyn Stream>, TransportError> {
+        let connected = self.try_connect().await;
+
+        connected.map_err(|error| TransportError::Connect(error.to_string()))
+    }
+
+    async fn try_connect(&self) -> io::Result<Box<dyn Stream>> {
         match self {
             Self::Unix(path) => Ok(Box::new(UnixStream::connect(path).await?)),
             Self::Tcp(address) => {

@@ -12,9 +12,9 @@ use serde::Deserialize;
 use tokio::sync::Notify;
 use weave_containers::{ContainerChange, ContainerId};
 
-use super::client::follow;
-use super::lookup;
 use crate::EngineUrl;
+use crate::containers::{self, Selection};
+use crate::request::{filters_query, follow};
 
 /// Events to follow.
 const ACTIONS: [&str; 12] = [
@@ -36,7 +36,8 @@ const BUILT_IN: [&str; 3] = ["bridge", "host", "null"];
 /// Maximum number of bytes of an event that are kept. Events include the container's labels, which
 /// its image can make arbitrarily large.
 const MAX_EVENT: usize = 256 << 10;
-pub(crate) const FIRST_PAUSE: Duration = Duration::from_secs(1);
+/// Usual pause before the second attempt to connect.
+pub const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(20);
 
 /// An event from the Docker engine, or a change of the connection to it.
@@ -111,8 +112,10 @@ pub async fn watch<F: Future<Output = ()>>(
         if connected && start.elapsed() > LONGEST_PAUSE {
             pause = first_pause;
         }
-        // The pause ends early after a notification.
-        let _ = tokio::time::timeout(pause, retry_now.notified()).await;
+        tokio::select! {
+            () = retry_now.notified() => {}
+            () = tokio::time::sleep(pause) => {}
+        }
         pause = (pause * 3 / 2).min(LONGEST_PAUSE);
     }
 }
@@ -148,19 +151,15 @@ async fn follow_once<F: Future<Output = ()>>(
     first: bool,
     handle: &mut impl FnMut(EngineEvent) -> F,
 ) -> EventStreamEnd {
-    let filters =
-        serde_json::json!({"type": ["container", "network"], "event": ACTIONS}).to_string();
-    let path = format!(
-        "/events?filters={}",
-        crate::http::percent_encode(&filters, b"")
-    );
+    let filters = serde_json::json!({"type": ["container", "network"], "event": ACTIONS});
+    let path = format!("/events?{}", filters_query(&filters));
 
     // Subscribe before listing, so that changes during the listing arrive as events.
     let (mut body, _connection) = match follow(host, &path).await {
         Ok(followed) => followed,
         Err(failure) => return EventStreamEnd::failed(failure.to_string()),
     };
-    let ids = match lookup::list(host, lookup::ContainerSelection::Running).await {
+    let ids = match containers::ids(host, Selection::Running).await {
         Ok(ids) => ids,
         Err(error) => return EventStreamEnd::failed(error.to_string()),
     };
@@ -178,12 +177,16 @@ async fn follow_once<F: Future<Output = ()>>(
 
     let mut line = Vec::new();
     loop {
-        let data = match body.frame().await {
+        let frame = match body.frame().await {
             None => return EventStreamEnd::lost("it has closed the connection".to_owned()),
             Some(Err(error)) => return EventStreamEnd::lost(error.to_string()),
-            Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
+            Some(Ok(frame)) => frame,
         };
-        match read_events(&mut line, &data) {
+        let Some(data) = frame.data_ref() else {
+            continue;
+        };
+
+        match read_events(&mut line, data) {
             Ok(events) => {
                 for event in events {
                     handle(event).await;
@@ -331,7 +334,10 @@ mod tests {
         tokio::task::yield_now().await;
         let router = Router::new()
             .route("/_ping", get(([("Api-Version", "1.41")], "OK")))
-            .route("/v1.41/containers/json", get(Json(json!([{"Id": "a"}]))))
+            .route(
+                "/v1.41/containers/json",
+                get(Json(json!([crate::tests::listed_container()]))),
+            )
             .route(
                 "/v1.41/events",
                 get(|| async { Body::from(event_text("die", "a")) }),
