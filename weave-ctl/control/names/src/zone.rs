@@ -9,8 +9,9 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use weave_membership::members::Members;
 use weave_types::address::IpNetwork;
 use weave_types::hostname::strip_domain;
@@ -249,7 +250,7 @@ impl SharedZone {
 
     /// Locks the zone for reading.
     pub fn read(&self) -> RwLockReadGuard<'_, Zone> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.read()
     }
 
     /// Returns the answers that this host gets for a name, with or without `domain`; none if the
@@ -297,7 +298,7 @@ impl SharedZone {
 
     /// Locks the zone for writing. Changes under one lock become visible together.
     pub fn write(&self) -> RwLockWriteGuard<'_, Zone> {
-        self.0.write().unwrap_or_else(PoisonError::into_inner)
+        self.0.write()
     }
 }
 

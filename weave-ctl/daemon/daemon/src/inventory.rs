@@ -6,9 +6,10 @@
 //! version than the list has therefore been deleted, or replaced by a backup.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use weave_endpoints::Record;

@@ -2,7 +2,8 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::admission;
 
@@ -24,7 +25,7 @@ struct AddressTable {
 impl KnownAddresses {
     /// Adds or confirms addresses.
     pub(crate) fn remember(&self, addresses: impl IntoIterator<Item = IpAddr>) {
-        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.0.lock();
         table.calls += 1;
         let now = table.calls;
         let addresses = addresses
@@ -43,7 +44,7 @@ impl KnownAddresses {
 
     /// Returns whether a known peer has this address.
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
-        let table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.lock();
         table.confirmed.contains_key(&admission::source_of(address))
     }
 }
@@ -66,11 +67,6 @@ mod tests {
         assert!(
             known.contains(host(0)) && known.contains(host(99_999)) && !known.contains(host(1))
         );
-        assert!(
-            known
-                .0
-                .lock()
-                .is_ok_and(|table| table.confirmed.len() <= MAX_ADDRESSES)
-        );
+        assert!(known.0.lock().confirmed.len() <= MAX_ADDRESSES);
     }
 }

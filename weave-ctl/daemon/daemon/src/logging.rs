@@ -6,9 +6,9 @@ use std::collections::HashMap;
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Instant, SystemTime};
 
+use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};
@@ -52,7 +52,7 @@ impl LineFormatter {
         }
 
         let now = self.started.elapsed();
-        let mut limiter = self.limiter.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut limiter = self.limiter.lock();
         let times = limiter.count(now, line)?;
         if times > LogLimiter::ALWAYS_LOGGED {
             remarks += &format!(" ({times} times so far)");
@@ -63,7 +63,7 @@ impl LineFormatter {
         } else {
             RATE
         };
-        let mut budgets = self.budgets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut budgets = self.budgets.lock();
         let suppressed = budgets
             .entry(statement.callsite())
             .or_default()

@@ -8,9 +8,10 @@ use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsRawFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::{Notify, oneshot, watch};
@@ -148,7 +149,7 @@ impl Balancer {
         };
         let (entry, evicted) = oneshot::channel();
         Some(RelaySession {
-            id: sessions().add(key, entry),
+            id: SESSIONS.lock().add(key, entry),
             frontend_port: self.frontend_port,
             client,
             target,
@@ -157,10 +158,6 @@ impl Balancer {
             policy: self.policy.clone(),
         })
     }
-}
-
-fn sessions() -> MutexGuard<'static, RelaySessionTable<oneshot::Sender<()>>> {
-    SESSIONS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Permission to relay between a client and a target. Dropping it frees its place in [`SESSIONS`].
@@ -192,7 +189,7 @@ impl Drop for RelaySession {
             port: self.frontend_port,
             address: self.client,
         };
-        sessions().remove(key, self.id);
+        SESSIONS.lock().remove(key, self.id);
     }
 }
 

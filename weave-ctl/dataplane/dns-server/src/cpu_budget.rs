@@ -5,12 +5,10 @@
 //! drops the excess at the container's own socket.
 
 use std::pin::pin;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_gettime};
-
-use crate::upstream::lock;
+use parking_lot::Mutex;
 
 /// Over time, a container gets at most `1 / SHARE_DIVISOR` of one processor.
 const SHARE_DIVISOR: u32 = 4;
@@ -56,13 +54,15 @@ impl CpuBudget {
     }
 
     fn spend(&self, now: Instant, used: Duration) {
-        let mut earned_at = lock(&self.earned_at);
+        let mut earned_at = self.earned_at.lock();
 
         *earned_at = now.max(*earned_at) + used * SHARE_DIVISOR;
     }
 
     fn debt(&self, now: Instant) -> Duration {
-        lock(&self.earned_at).saturating_duration_since(now + SAVING_TIME)
+        self.earned_at
+            .lock()
+            .saturating_duration_since(now + SAVING_TIME)
     }
 }
 

@@ -6,9 +6,10 @@
 //! question before they go to an upstream server, so they cannot carry other data out.
 
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::{mpsc, oneshot};
 use weave_policy::domains::{Clients, NameResolution, NameRules};
 use weave_types::hostname::strip_domain;
@@ -80,12 +81,12 @@ impl DnsEgress {
     }
 
     pub(crate) fn set_clients(&self, clients: Clients) {
-        let mut table = self.clients.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.clients.write();
         table.set(clients, Instant::now());
     }
 
     pub(crate) fn clients(&self) -> RwLockReadGuard<'_, DnsClientTable> {
-        self.clients.read().unwrap_or_else(PoisonError::into_inner)
+        self.clients.read()
     }
 
     /// Returns the spellings under which a rule may list a name. A name with a single label is

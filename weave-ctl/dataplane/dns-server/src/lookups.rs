@@ -4,12 +4,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use weave_policy::domains::NameResolution;
-
-use crate::upstream::lock;
 
 /// Maximum number of clients.
 const MAX_CLIENTS: usize = 512;
@@ -82,7 +80,7 @@ impl LookupHistory {
 impl RecentLookups {
     /// Remembers the results of a lookup from an address.
     pub fn add(&self, client: IpAddr, resolved: Vec<NameResolution>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let client = state.client(client);
         client.resolved.extend(
             resolved
@@ -100,7 +98,7 @@ impl RecentLookups {
     }
 
     pub(crate) fn report(&self, client: IpAddr, name: &str, fate: QueryFate) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let unreported = &mut state.client(client).unreported;
         let key = (name.to_owned(), fate);
         if unreported.len() < MAX_ENTRIES || unreported.contains_key(&key) {
@@ -113,7 +111,7 @@ impl RecentLookups {
     /// from any of its addresses, so ask for each of them.
     #[must_use]
     pub fn resolved_by(&self, client: IpAddr) -> Vec<NameResolution> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let mut all: Vec<_> = state
             .clients
             .get(&client)
@@ -130,7 +128,7 @@ impl RecentLookups {
     /// Returns the serial number of the latest lookup.
     #[must_use]
     pub fn serial(&self) -> u64 {
-        lock(&self.state).serial
+        self.state.lock().serial
     }
 
     /// Returns the names that resolved to `server` for the container with the addresses `own`.
@@ -138,7 +136,7 @@ impl RecentLookups {
     /// lookup. There can be several, because sites may share an address.
     #[must_use]
     pub fn names_of(&self, own: &[IpAddr], server: IpAddr, since: u64) -> Vec<NameResolution> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let mut found: Vec<_> = own
             .iter()
             .filter_map(|own| state.clients.get(own))
@@ -158,7 +156,7 @@ impl RecentLookups {
 
     /// Forgets the lookups from an address.
     pub fn forget(&self, client: IpAddr) {
-        lock(&self.state).clients.remove(&client);
+        self.state.lock().clients.remove(&client);
     }
 
     /// Waits until [`Self::take_queries`] may have something.
@@ -170,7 +168,7 @@ impl RecentLookups {
     #[must_use]
     pub fn take_queries(&self) -> Vec<UnreportedQueries> {
         let mut all = Vec::new();
-        for (&client, entry) in &mut lock(&self.state).clients {
+        for (&client, entry) in &mut self.state.lock().clients {
             let unreported = std::mem::take(&mut entry.unreported).into_iter();
             all.extend(unreported.map(|((name, fate), count)| UnreportedQueries {
                 fate,

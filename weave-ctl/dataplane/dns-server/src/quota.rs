@@ -6,9 +6,9 @@
 
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use super::upstream::lock;
+use parking_lot::Mutex;
 
 /// Fixed number of slots.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl Quota {
     /// Takes a slot for a client. Returns `None` if the client has its share already.
     #[must_use]
     pub(crate) fn acquire(self: &Arc<Self>, client: Ipv4Addr) -> Option<QuotaSlot> {
-        let mut used = lock(&self.used);
+        let mut used = self.used.lock();
         let free = self.limit.saturating_sub(used.total);
         let own = used.by_client.get(&client).copied().unwrap_or_default();
         if own >= free {
@@ -57,7 +57,7 @@ impl Quota {
 
 impl Drop for QuotaSlot {
     fn drop(&mut self) {
-        let mut used = lock(&self.quota.used);
+        let mut used = self.quota.used.lock();
         used.total = used.total.saturating_sub(1);
         if let Some(own) = used.by_client.get_mut(&self.client) {
             *own -= 1;
@@ -90,6 +90,6 @@ mod tests {
 
         drop((greedy, second, others));
         assert_eq!(take_all(8).len(), 50, "dropped slots must be free again");
-        assert!(lock(&quota.used).by_client.is_empty());
+        assert!(quota.used.lock().by_client.is_empty());
     }
 }

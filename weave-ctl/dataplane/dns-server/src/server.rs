@@ -10,9 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
@@ -34,7 +35,7 @@ use super::other_servers;
 use super::quota::Quota;
 use super::shadowing::OutsideNames;
 use super::udp::Responder;
-use super::upstream::{ServerSource, Upstream, lock};
+use super::upstream::{ServerSource, Upstream};
 use weave_names::containers::DnsClient;
 use weave_names::zone::{SharedZone, Zone};
 use weave_policy::domains::Clients;
@@ -295,7 +296,7 @@ impl DnsServerState {
 
     /// Returns the sender of a query. Inside a container, that is always the container.
     pub(super) fn identify(&self, arrival: &QueryArrival) -> QueryClient {
-        let mut client = self.networks().client(arrival);
+        let mut client = self.networks.read().client(arrival);
 
         if let Some((_, querier)) = &self.inside {
             client.querier = *querier.borrow();
@@ -333,16 +334,6 @@ impl DnsServerState {
             let _ = tokio::time::timeout(DESCRIPTION_TIMEOUT, identified).await;
         }
     }
-
-    fn networks(&self) -> RwLockReadGuard<'_, ClientNetworks> {
-        self.networks.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn networks_mut(&self) -> RwLockWriteGuard<'_, ClientNetworks> {
-        self.networks
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Handle of the running server for queries about its state. Cheap to clone.
@@ -371,7 +362,7 @@ impl DnsServerHandle {
             DnsListenMode::Redirected(_) => PORT,
         };
 
-        let docker = lock(&self.0.listeners).docker;
+        let docker = self.0.listeners.lock().docker;
         let docker = docker.filter(|docker| self.answers_at(*docker));
         SocketAddrV4::new(docker.unwrap_or(Ipv4Addr::UNSPECIFIED), port)
     }
@@ -395,7 +386,7 @@ impl DnsServerHandle {
     /// program uses the DNS port.
     #[must_use]
     pub fn taken_addresses(&self) -> Vec<Ipv4Addr> {
-        let listeners = lock(&self.0.listeners);
+        let listeners = self.0.listeners.lock();
         let mut taken = listeners.refused.clone();
         taken.extend(listeners.docker);
         drop(listeners);
@@ -416,7 +407,8 @@ impl DnsServerHandle {
         // it is enough to have a listener at the address.
         let is_exposed = self
             .0
-            .networks()
+            .networks
+            .read()
             .host
             .exposed
             .iter()
@@ -441,7 +433,7 @@ impl DnsServerHandle {
     pub fn set_clients(&self, clients: Clients) {
         let before = self.0.egress.clients().sandboxes();
         self.0.egress.set_clients(clients);
-        self.0.record_arrival_times(&lock(&self.0.listeners));
+        self.0.record_arrival_times(&self.0.listeners.lock());
         let after = self.0.egress.clients().sandboxes();
         if after != before {
             self.notify_observer();
@@ -489,7 +481,7 @@ impl DnsServerHandle {
     /// Returns all addresses on which the server listens now.
     #[must_use]
     pub fn addresses(&self) -> Vec<SocketAddrV4> {
-        let listeners = lock(&self.0.listeners);
+        let listeners = self.0.listeners.lock();
         listeners
             .all
             .values()
@@ -562,17 +554,17 @@ impl DnsServerHandle {
     /// Returns the addresses that were last passed to [`Self::set_addresses`].
     #[must_use]
     pub fn host_addresses(&self) -> HostAddresses {
-        self.0.networks().host.clone()
+        self.0.networks.read().host.clone()
     }
 
     /// Sets the addresses that attached containers have besides those of weave.
     pub fn set_secondary_clients(&self, clients: SecondaryClients) {
-        if self.0.networks().secondary != clients {
+        if self.0.networks.read().secondary != clients {
             let exits = clients.values().filter(|client| client.is_exit);
             self.0.zone.write().other_exits =
                 exits.map(|client| client.weave_address.into()).collect();
 
-            self.0.networks_mut().secondary = clients;
+            self.0.networks.write().secondary = clients;
             self.notify_observer();
         }
     }
@@ -591,7 +583,7 @@ impl DnsServerHandle {
         self.0
             .upstream
             .set_unchecked_bridges(addresses.unchecked_bridges.clone());
-        self.0.networks_mut().host = addresses;
+        self.0.networks.write().host = addresses;
 
         let port = match self.0.listen {
             DnsListenMode::At(_) => return self.notify_observer(),
@@ -602,7 +594,7 @@ impl DnsServerHandle {
             }
         };
 
-        lock(&self.0.listeners).docker = docker;
+        self.0.listeners.lock().docker = docker;
         for listener in self.0.remove_unwanted(&wanted) {
             listener.stop().await;
         }
@@ -635,13 +627,13 @@ impl DnsServerHandle {
         let internal_subnets = internal.map(|entry| entry.network.subnet.into()).collect();
 
         // The lock keeps older settings from being saved after newer ones.
-        let listeners = lock(&self.0.listeners);
+        let listeners = self.0.listeners.lock();
         let sandboxes = self.0.egress.clients().sandboxes();
         let (Some(sandboxes), false) = (sandboxes, listeners.closed) else {
             return;
         };
 
-        let networks = self.0.networks().clone();
+        let networks = self.0.networks.read().clone();
         let resolv_conf = config.resolv_conf.as_ref();
         notify(HostFallbackSettings {
             domain: config.local.domain.clone(),
@@ -679,14 +671,14 @@ impl DnsServerState {
     fn add_single(&self, listener: Listener) {
         let address = *listener.address.ip();
         self.upstream.set_own_addresses(vec![IpAddr::V4(address)]);
-        let mut listeners = lock(&self.listeners);
+        let mut listeners = self.listeners.lock();
         listeners.all.insert(address, listener);
         self.record_arrival_times(&listeners);
     }
 
     /// Removes and returns the listeners on addresses that are no longer wanted.
     fn remove_unwanted(&self, wanted: &BTreeSet<Ipv4Addr>) -> Vec<Listener> {
-        let mut listeners = lock(&self.listeners);
+        let mut listeners = self.listeners.lock();
         listeners.refused.retain(|address| wanted.contains(address));
         let others = listeners
             .all
@@ -697,7 +689,7 @@ impl DnsServerState {
     /// Starts listeners on the addresses that have none yet. Failures are retried at the next
     /// change of addresses.
     fn start_listeners(self: &Arc<Self>, wanted: BTreeSet<Ipv4Addr>, port: u16) {
-        let mut listeners = lock(&self.listeners);
+        let mut listeners = self.listeners.lock();
         if listeners.closed {
             return;
         }
@@ -839,7 +831,7 @@ impl DnsServer {
     }
 
     fn close(&self) -> BTreeMap<Ipv4Addr, Listener> {
-        let mut listeners = lock(&self.state().listeners);
+        let mut listeners = self.state().listeners.lock();
         listeners.closed = true;
         std::mem::take(&mut listeners.all)
     }

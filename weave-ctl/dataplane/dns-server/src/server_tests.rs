@@ -6,12 +6,13 @@ use std::collections::BTreeSet;
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
+use parking_lot::Mutex;
 use weave_types::name::PeerName;
 
 use super::answer::LocalDomain;
@@ -166,7 +167,7 @@ impl UpstreamServer {
             let mut buffer = [0; 4096];
             while let Ok((length @ 1.., from)) = socket.recv_from(&mut buffer) {
                 let query = Message::from_vec(&buffer[..length]).unwrap();
-                query_log.lock().unwrap().push(first_label(&query));
+                query_log.lock().push(first_label(&query));
                 for answer in replies(query, false) {
                     socket.send_to(&answer.to_vec().unwrap(), from).unwrap();
                 }
@@ -182,7 +183,6 @@ impl UpstreamServer {
                 };
                 query_log
                     .lock()
-                    .unwrap()
                     .push(format!("tcp {}", first_label(&query)));
                 for answer in reply(query, true) {
                     let _ = stream.write_all(&frame(&answer));
@@ -199,7 +199,7 @@ impl UpstreamServer {
     }
 
     fn queried_labels(&self) -> Vec<String> {
-        self.asked.lock().unwrap().clone()
+        self.asked.lock().clone()
     }
 }
 
@@ -574,11 +574,10 @@ async fn forged_responses_are_ignored() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn identical_queries_are_sent_upstream_once() {
-    let gate = Arc::new((Mutex::new(false), std::sync::Condvar::new()));
+    let gate = Arc::new((Mutex::new(false), parking_lot::Condvar::new()));
     let waiting = gate.clone();
     let other = UpstreamServer::new(loopback(37, 0), move |query, _| {
-        let open = waiting.0.lock().unwrap();
-        drop(waiting.1.wait_while(open, |open| !*open).unwrap());
+        waiting.1.wait_while(&mut waiting.0.lock(), |open| !*open);
         vec![reply(&query, [192, 0, 2, 37])]
     });
     let (server, _dir) = start_with(&[&other], TIMEOUT);
@@ -597,7 +596,7 @@ async fn identical_queries_are_sent_upstream_once() {
         })
         .collect();
 
-    *gate.0.lock().unwrap() = true;
+    *gate.0.lock() = true;
     gate.1.notify_all();
     for (i, name, socket) in &clients {
         let answer = receive(socket);

@@ -7,10 +7,11 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use weave_api_types::Notice;
@@ -21,7 +22,7 @@ use weave_names::zone::{self, Zone, ZoneAnswer};
 use weave_policy::domains::NameRules;
 use weave_process::problems;
 
-use crate::upstream::{Upstream, lock};
+use crate::upstream::Upstream;
 use crate::wire::{self, DnsResponse, Transport, rcode};
 
 /// Age at which a result is renewed.
@@ -114,7 +115,7 @@ impl OutsideNames {
             });
         }
 
-        let known = lock(&self.known);
+        let known = self.known.lock();
         let exists = names
             .iter()
             .filter_map(|name| known.get(name))
@@ -220,7 +221,7 @@ impl OutsideNames {
         let mut new = Vec::new();
         for name in names {
             let update = Arc::clone(self).update(name.clone(), Arc::clone(upstream));
-            if let Some(known) = lock(&self.known).get_mut(&name) {
+            if let Some(known) = self.known.lock().get_mut(&name) {
                 known.checked = Instant::now();
                 tokio::spawn(update);
             } else {
@@ -235,7 +236,9 @@ impl OutsideNames {
         // Acquire the permit before the timeout starts, so that queueing does not make a name count
         // as missing.
         let _permit = self.checks.acquire().await;
-        if lock(&self.known)
+        if self
+            .known
+            .lock()
             .get(&name)
             .is_some_and(|known| known.checked > asked)
         {
@@ -247,7 +250,7 @@ impl OutsideNames {
             .ok()
             .flatten();
 
-        let mut known = lock(&self.known);
+        let mut known = self.known.lock();
         let earlier = known.get(&name).map(|known| known.exists);
         let exists = found.or(earlier).unwrap_or(name.is_presumed);
         if exists {

@@ -3,14 +3,15 @@
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
 use std::os::fd::AsRawFd;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use socket2::{Domain, SockFilter, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
 
 use super::client_networks::BridgeAddresses;
-use super::upstream::{IN_CONTAINER_ADDRESS, lock};
+use super::upstream::IN_CONTAINER_ADDRESS;
 use weave_netlink::Netns;
 
 /// Time for which a socket may be reused. Creating a socket costs more than the rest of a query, so
@@ -108,7 +109,7 @@ impl SocketPool {
             return Ok(());
         }
 
-        let bridges = lock(&self.unchecked_bridges);
+        let bridges = self.unchecked_bridges.lock();
         let others = bridges
             .iter()
             .filter(|(_, addresses)| !addresses.contains(&source));
@@ -118,7 +119,7 @@ impl SocketPool {
     }
 
     fn take(&self, server: SocketAddr) -> Option<PooledSocket> {
-        let mut idle = lock(&self.idle);
+        let mut idle = self.idle.lock();
         idle.retain(|known| known.created.elapsed() < MAX_AGE);
         let index = idle.iter().rposition(|known| known.server == server)?;
         Some(idle.swap_remove(index))
@@ -126,7 +127,7 @@ impl SocketPool {
 
     /// Returns a socket to the pool after use.
     pub(crate) fn put_back(&self, used: PooledSocket) {
-        let mut idle = lock(&self.idle);
+        let mut idle = self.idle.lock();
         if idle.len() < MAX_IDLE && used.created.elapsed() < MAX_AGE {
             idle.push(used);
         }
@@ -177,7 +178,7 @@ mod tests {
             ..other
         });
         assert_eq!(
-            sockets.idle.lock().unwrap().len(),
+            sockets.idle.lock().len(),
             1,
             "old sockets are not returned to the pool"
         );
@@ -185,7 +186,7 @@ mod tests {
         let again = sockets.take(first_server).unwrap();
         assert_eq!(port(&again), used);
 
-        sockets.idle.lock().unwrap().push(PooledSocket {
+        sockets.idle.lock().push(PooledSocket {
             created: Instant::now().checked_sub(MAX_AGE).unwrap(),
             ..again
         });
@@ -202,6 +203,6 @@ mod tests {
             sockets.put_back(used);
         }
 
-        assert!(sockets.idle.lock().unwrap().len() <= MAX_IDLE);
+        assert!(sockets.idle.lock().len() <= MAX_IDLE);
     }
 }

@@ -25,7 +25,7 @@ use super::cache::{put_answer, put_key};
 use super::delayed::{self, DnsRequest};
 use super::quota::QuotaSlot;
 use super::server::DnsServerState;
-use super::upstream::{Upstream, lock};
+use super::upstream::Upstream;
 use crate::wire::Transport;
 
 /// Maximum number of REFUSED responses per second. Without a limit, an attacker could forge the
@@ -107,7 +107,7 @@ pub(crate) async fn serve_task(
         }
 
         let answered = socket.async_io(Interest::READABLE, || {
-            let mut responder = lock(&shared.responder);
+            let mut responder = shared.responder.lock();
             responder.batch.receive(&*socket)?;
             responder.answer(&shared, &*socket, &jobs);
             Ok(())

@@ -9,10 +9,11 @@ use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use parking_lot::Mutex;
 use socket2::Type;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, UdpSocket};
@@ -86,10 +87,6 @@ struct QueryAttempt {
     is_retry: bool,
 }
 
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Upstream {
     /// Creates a client. The servers have `timeout` to answer.
     pub fn new(source: ServerSource, timeout: Duration) -> Self {
@@ -129,30 +126,30 @@ impl Upstream {
 
     /// Sets the addresses of this server; see [`ResolvConf::set_own_addresses`].
     pub(crate) fn set_own_addresses(&self, own: Vec<IpAddr>) {
-        lock(&self.resolv).set_own_addresses(own);
+        self.resolv.lock().set_own_addresses(own);
     }
 
     /// See [`ResolvConf::set_redirected_addresses`].
     pub(crate) fn set_redirected_addresses(&self, redirected: Vec<Ipv4Addr>) {
-        lock(&self.resolv).set_redirected_addresses(redirected);
+        self.resolv.lock().set_redirected_addresses(redirected);
     }
 
     /// Sets the container bridges on which responses are dropped as possibly forged, unless the
     /// queried server is behind that bridge.
     pub(crate) fn set_unchecked_bridges(&self, bridges: BridgeAddresses) {
-        *lock(&self.sockets.unchecked_bridges) = bridges;
+        *self.sockets.unchecked_bridges.lock() = bridges;
     }
 
     /// Returns the current servers in the order of the file. Clears the cache if they have changed.
     pub(crate) fn servers(&self) -> Vec<SocketAddr> {
-        let mut resolv = lock(&self.resolv);
+        let mut resolv = self.resolv.lock();
         let (servers, changed) = resolv.servers(Instant::now());
         let servers = servers.to_vec();
         drop(resolv);
 
         if changed {
             if let Some(cache) = &self.cache {
-                lock(cache).clear();
+                cache.lock().clear();
             }
             tracing::debug!(?servers, "the upstream DNS servers have changed");
         }
@@ -162,7 +159,7 @@ impl Upstream {
     /// Returns the current search list in the file.
     pub(crate) fn search_list(&self) -> SearchList {
         self.servers();
-        lock(&self.resolv).search.clone()
+        self.resolv.lock().search.clone()
     }
 
     fn now(&self) -> u64 {
@@ -171,7 +168,7 @@ impl Upstream {
 
     /// Returns a cached response and its age in seconds.
     pub(crate) fn cached(&self, key: &[u8]) -> Option<(Arc<[u8]>, u32)> {
-        lock(self.cache.as_ref()?).get(key, self.now())
+        self.cache.as_ref()?.lock().get(key, self.now())
     }
 
     /// Resolves a query, or waits for the response to an identical one that is in progress. Uses
@@ -198,7 +195,7 @@ impl Upstream {
         slot: QuotaSlot,
         transport: Transport,
     ) -> (watch::Receiver<Option<Reply>>, Option<QuotaSlot>) {
-        let mut in_progress = lock(&self.in_progress);
+        let mut in_progress = self.in_progress.lock();
         if let Some(running_query) = in_progress.get(&key) {
             return (running_query.clone(), Some(slot));
         }
@@ -213,9 +210,9 @@ impl Upstream {
         tokio::spawn(async move {
             let reply: Reply = this.query_servers(&request, transport).await.map(Arc::from);
             if let Some((answer, cache)) = reply.as_ref().zip(this.cache.as_ref()) {
-                lock(cache).put(key.clone(), answer, this.now());
+                cache.lock().put(key.clone(), answer, this.now());
             }
-            lock(&this.in_progress).remove(&key);
+            this.in_progress.lock().remove(&key);
             let _ = sender.send(Some(reply));
             drop(slot);
         });
@@ -225,7 +222,7 @@ impl Upstream {
     /// Returns the attempts for one query, in their order.
     fn attempts(&self, transport: Transport) -> VecDeque<QueryAttempt> {
         let servers = self.servers();
-        let mut silent = lock(&self.silent);
+        let mut silent = self.silent.lock();
         silent.retain(|_, since| since.elapsed() < SILENT_FOR);
 
         // Shorten the head start if necessary, so that even the last server is asked before the
@@ -274,7 +271,7 @@ impl Upstream {
 
     /// Records that a server has answered, although those before it in `unanswered` have not.
     fn record_answer(&self, server: SocketAddr, unanswered: &[SocketAddr]) {
-        let mut silent = lock(&self.silent);
+        let mut silent = self.silent.lock();
         silent.remove(&server);
 
         for overtaken in unanswered.iter().take_while(|earlier| **earlier != server) {

@@ -6,11 +6,12 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::Context as _;
 use aya::maps::{MapData, RingBuf};
+use parking_lot::Mutex;
 use tokio::io::unix::AsyncFd;
 use tokio::task::JoinSet;
 use weave_common::Heartbeat;
@@ -234,7 +235,7 @@ impl PathDriver {
             }
             PathCommand::Sleeve(command) => self.drive_sleeve(command),
             PathCommand::Kernel(KernelCommand::Tables(mut tables)) => {
-                let mut waiting = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut waiting = self.tables.lock();
                 match waiting.take() {
                     Some(earlier) => drop(tables.renumbered.splice(..0, earlier.renumbered)),
                     None => self

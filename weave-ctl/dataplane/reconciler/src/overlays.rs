@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::Arc;
 
 use anyhow::bail;
+use parking_lot::{RwLock, RwLockReadGuard};
 use weave_common::NextHop;
 use weave_firewall::weave_net_rules;
 use weave_host_net::bridge::{self, PortFlags, TAP};
@@ -46,11 +47,7 @@ pub(crate) struct SharedSleeve(Arc<RwLock<SleeveEngine>>);
 
 impl SharedSleeve {
     pub(crate) fn engine(&self) -> RwLockReadGuard<'_, SleeveEngine> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn engine_mut(&self) -> RwLockWriteGuard<'_, SleeveEngine> {
-        self.0.write().unwrap_or_else(PoisonError::into_inner)
+        self.0.read()
     }
 }
 
@@ -307,7 +304,8 @@ impl Overlays {
     pub(crate) fn receive_esp(&self, local: IpAddr) -> Result<(), String> {
         let sleeve = self.sleeve.as_ref().map_err(String::clone)?;
         sleeve
-            .engine_mut()
+            .0
+            .write()
             .receive_esp(local)
             .map_err(|error| error.to_string())
     }
@@ -409,7 +407,7 @@ impl Overlays {
 
         let result = async {
             if renew {
-                sleeve.engine_mut().restart()?;
+                sleeve.0.write().restart()?;
             }
             let ifindex = sleeve.engine().ifindex();
             add_tap_port(&host.config, ifindex, &mut self.fastdp, &host.nl, bridge).await

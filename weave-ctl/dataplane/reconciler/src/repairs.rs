@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use weave_mesh::token_bucket::{RefillRate, TokenBucket};
 use weave_types::Now;
 
@@ -94,13 +94,9 @@ impl Default for RepairLog {
 }
 
 impl RepairLog {
-    fn history(&self) -> MutexGuard<'_, RepairHistory> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Counts and logs the results of a check.
     pub fn record(&self, repairs: &Repairs) {
-        self.history().record(self.started.elapsed(), repairs);
+        self.history.lock().record(self.started.elapsed(), repairs);
     }
 
     /// Counts and logs one repair; see [`Repairs::add`].
@@ -111,11 +107,11 @@ impl RepairLog {
     }
 
     pub(crate) fn allows_repair(&self) -> bool {
-        self.history().allows_repair(self.started.elapsed())
+        self.history.lock().allows_repair(self.started.elapsed())
     }
 
     pub(crate) fn report(&self) -> Option<weave_api_types::Repairs> {
-        self.history().report(self.started.elapsed())
+        self.history.lock().report(self.started.elapsed())
     }
 }
 

@@ -8,8 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -272,7 +272,7 @@ impl Worker {
         match command {
             WorkerCommand::Kernel(command) => return self.change_kernel(*command).await,
             WorkerCommand::Tables(new) => {
-                let tables = new.lock().unwrap_or_else(PoisonError::into_inner).take();
+                let tables = new.lock().take();
                 return tables.map_or(Ok(()), |tables| self.overlays.set_tables(tables));
             }
             WorkerCommand::Policy(PolicyOutput::Sources(free)) => {

@@ -19,9 +19,10 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// How long to wait for other processes to close their copies of a released socket.
@@ -140,17 +141,13 @@ impl Drop for SocketClaim {
         let Some(retained) = &self.retained else {
             return;
         };
-        if let Some(entry) = table().get_mut(&self.key)
+        if let Some(entry) = TABLE.lock().get_mut(&self.key)
             && Arc::ptr_eq(&entry.socket, retained)
         {
             entry.unclaimed_since = Some(Instant::now());
         }
         changed();
     }
-}
-
-fn table() -> MutexGuard<'static, BTreeMap<SocketKey, KeptSocket>> {
-    TABLE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn changed() {
@@ -167,7 +164,7 @@ pub fn enable(inherited: Vec<(SocketKey, OwnedFd)>, on_change: impl Fn() + Send 
             socket: Arc::new(socket),
             unclaimed_since: Some(Instant::now()),
         };
-        table().insert(key, entry);
+        TABLE.lock().insert(key, entry);
     }
     ON_CHANGE.get_or_init(|| Box::new(on_change));
 }
@@ -175,7 +172,7 @@ pub fn enable(inherited: Vec<(SocketKey, OwnedFd)>, on_change: impl Fn() + Send 
 /// Returns a copy of the table.
 #[must_use]
 pub fn snapshot() -> BTreeMap<SocketKey, KeptSocket> {
-    table().clone()
+    TABLE.lock().clone()
 }
 
 /// Claims the retained socket with this key, or creates one with `bind`.
@@ -207,7 +204,7 @@ where
                 socket: Arc::clone(&retained),
                 unclaimed_since: None,
             };
-            table().insert(key.clone(), entry);
+            TABLE.lock().insert(key.clone(), entry);
             retained
         }
     };
@@ -240,7 +237,7 @@ fn claim(key: &SocketKey) -> Option<Arc<OwnedFd>> {
         return None;
     }
 
-    let mut table = table();
+    let mut table = TABLE.lock();
     let entry = table.get_mut(key)?;
     entry.unclaimed_since.take()?;
     Some(Arc::clone(&entry.socket))
@@ -272,7 +269,8 @@ fn bind_in_place_of_unclaimed<S>(
 /// Removes the unclaimed sockets that `is_obsolete` selects from the table, and returns them. The
 /// predicate's second argument is how long the socket has been unclaimed.
 pub fn release(is_obsolete: impl Fn(&SocketKey, Duration) -> bool) -> Vec<(SocketKey, KeptSocket)> {
-    let released: Vec<_> = table()
+    let released: Vec<_> = TABLE
+        .lock()
         .extract_if(.., |key, entry| {
             entry
                 .unclaimed_since

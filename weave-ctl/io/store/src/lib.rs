@@ -20,11 +20,12 @@ mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use disk::{Content, Disk, Write};
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -147,7 +148,7 @@ impl Store {
 
         let store = Self::with(&path, disk, all);
         if let Some(error) = write_failure {
-            store.memory().set_write_failure(&error);
+            store.memory.lock().set_write_failure(&error);
         }
         store.check_version()?;
         Ok(store)
@@ -178,31 +179,23 @@ impl Store {
 
     /// Returns the reason why nothing can be saved; `None` while the disk works.
     pub fn write_failure(&self) -> Option<String> {
-        self.memory().write_failure.clone()
+        self.memory.lock().write_failure.clone()
     }
 
     /// Tries to save delayed changes after a disk failure. Blocks for as long as the disk takes.
     /// Returns the reason if the disk is still failing.
     pub fn recover(&self) -> Option<String> {
         let requested_at = Instant::now();
-        let mut disk = self.lock();
+        let mut disk = self.disk.lock();
 
         // Skip the attempt if another thread made one while this thread was waiting for the lock.
         let tried = disk.tried.is_some_and(|tried| tried > requested_at);
         if self.write_failure().is_some() && !tried {
-            let result = disk.reopen(|| self.memory().take_all());
-            self.memory().record(&result);
+            let result = disk.reopen(|| self.memory.lock().take_all());
+            self.memory.lock().record(&result);
         }
 
         self.write_failure()
-    }
-
-    fn memory(&self) -> MutexGuard<'_, StoreCache> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Disk> {
-        self.disk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn check_version(&self) -> Result<(), StoreError> {
@@ -411,7 +404,7 @@ impl Store {
 
     /// Returns all keys with the prefix, ascending, and their values.
     fn all(&self, prefix: &str) -> Vec<(String, Vec<u8>)> {
-        let memory = self.memory();
+        let memory = self.memory.lock();
         memory
             .all
             .range(prefix.to_owned()..)
@@ -421,7 +414,7 @@ impl Store {
     }
 
     fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, StoreError> {
-        let raw = self.memory().all.get(key).cloned();
+        let raw = self.memory.lock().all.get(key).cloned();
         raw.map(|raw| self.parse(key, &raw)).transpose()
     }
 
@@ -453,21 +446,21 @@ impl Store {
 
     fn commit_or_delay(&self, writes: Vec<Write>) {
         if self.write_failure().is_some() || self.commit_now(writes.clone()).is_err() {
-            self.memory().delay(writes);
+            self.memory.lock().delay(writes);
         }
     }
 
     fn commit_now(&self, writes: Vec<Write>) -> Result<(), StoreError> {
-        let mut disk = self.lock();
-        let PendingWrites { delayed, effective } = self.memory().effective(writes);
+        let mut disk = self.disk.lock();
+        let PendingWrites { delayed, effective } = self.memory.lock().effective(writes);
         if effective.is_empty() {
             return Ok(());
         }
 
         let writes = [delayed, effective.clone()].concat();
-        let result = disk.write(|| self.memory().take_all(), &writes);
+        let result = disk.write(|| self.memory.lock().take_all(), &writes);
 
-        let mut memory = self.memory();
+        let mut memory = self.memory.lock();
         memory.record(&result);
         if result.is_ok() {
             memory.apply(effective);

@@ -52,7 +52,7 @@ impl StoreSnapshot {
     pub fn set_ipam(&mut self, state: PersistedIpam) -> Result<(), StoreError> {
         let store = self.reader();
         let writes = store.writes(&IpamChanges::all(state))?;
-        store.memory().apply(writes);
+        store.memory.lock().apply(writes);
         self.values = store.load_prefixed("")?;
         Ok(())
     }

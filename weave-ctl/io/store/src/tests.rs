@@ -223,7 +223,7 @@ fn delayed_changes_are_saved_after_a_disk_failure() {
     store.save_direct_peers(&["host2".to_owned()]).unwrap();
     filled.direct_peers = Some(vec!["host2".to_owned()]);
     let copy = Disk::read(&directory.join(FILE_NAME)).unwrap().1;
-    assert_eq!(copy, store.memory().all);
+    assert_eq!(copy, store.memory.lock().all);
 
     // A file prevents the directory from being created again.
     std::fs::remove_dir_all(&directory).unwrap();

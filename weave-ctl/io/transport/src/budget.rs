@@ -6,10 +6,11 @@
 //! message is read. The complete message carries a `Reservation` that frees the space on drop.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// Messages up to this size, in bytes, don't count against the budget. Nearly all are smaller.
@@ -79,12 +80,8 @@ impl MemoryBudget {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, BudgetState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn begin(&self, since: Instant, reclaimed: Arc<Notify>) -> u64 {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.latest += 1;
         let number = state.latest;
 
@@ -101,7 +98,7 @@ impl MemoryBudget {
     /// messages older than `MAX_AGE` to make room, starting with the largest product of size and
     /// age.
     fn grow(&self, now: Instant, number: u64, bytes: usize) -> GrowthOutcome {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let BudgetState {
             reserved,
             unfinished,
@@ -138,7 +135,7 @@ impl MemoryBudget {
     }
 
     fn free(&self, bytes: usize) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.reserved = state.reserved.saturating_sub(bytes);
         drop(state);
         self.freed.notify_waiters();
@@ -237,7 +234,7 @@ impl MessageMemory {
     pub(crate) fn finish(&mut self) -> Option<Reservation> {
         self.bytes = UNCOUNTED_SIZE;
         let (budget, number) = self.counted.take()?;
-        let bytes = budget.state().unfinished.remove(&number)?.bytes;
+        let bytes = budget.state.lock().unfinished.remove(&number)?.bytes;
         Some(Reservation { budget, bytes })
     }
 }
@@ -275,7 +272,7 @@ mod tests {
     }
 
     fn reserved(budgets: [&MemoryBudget; 2]) -> [usize; 2] {
-        budgets.map(|budget| budget.state().reserved)
+        budgets.map(|budget| budget.state.lock().reserved)
     }
 
     #[test]
@@ -302,7 +299,7 @@ mod tests {
             GrowthOutcome::Granted,
             "one after the other"
         );
-        assert!(budget.state().reserved <= 32 * MIB);
+        assert!(budget.state.lock().reserved <= 32 * MIB);
     }
 
     #[tokio::test]

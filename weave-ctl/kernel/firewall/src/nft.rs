@@ -7,13 +7,13 @@
 
 use std::io::{self, ErrorKind};
 use std::process::Stdio;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use libc::NETLINK_NETFILTER;
 use netlink_sys::Socket;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 use weave_netlink::{NetError, Netns, nfnetlink};
@@ -176,10 +176,6 @@ pub(crate) fn is_safe_name(name: &str) -> bool {
             .all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b))
 }
 
-fn hung_at() -> MutexGuard<'static, Option<Instant>> {
-    HUNG_AT.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Writes the input of a program and returns its output. At the time limit, the program is killed
 /// with its children.
 async fn output(program: &str, mut child: Child, input: &str) -> io::Result<String> {
@@ -192,7 +188,9 @@ async fn output(program: &str, mut child: Child, input: &str) -> io::Result<Stri
     };
     let mut run = std::pin::pin!(async { tokio::join!(write, child.wait_with_output()).1 });
 
-    let is_hurried = hung_at().is_some_and(|at| at.elapsed() < SHORT_LIMIT_LASTS);
+    let is_hurried = HUNG_AT
+        .lock()
+        .is_some_and(|at| at.elapsed() < SHORT_LIMIT_LASTS);
     let limit = if is_hurried {
         SHORT_LIMIT
     } else {
@@ -203,7 +201,7 @@ async fn output(program: &str, mut child: Child, input: &str) -> io::Result<Stri
     {
         Ok(Ok(out)) => Ok(out),
         Ok(Err(late)) => {
-            *hung_at() = Some(Instant::now());
+            *HUNG_AT.lock() = Some(Instant::now());
             Err(late.to_string())
         }
         Err(_) => Err(format!("{program} does not answer")),

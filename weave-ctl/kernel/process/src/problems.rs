@@ -9,11 +9,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::net::if_::if_nametoindex;
+use parking_lot::{Mutex, MutexGuard};
 use weave_api_types::Notice;
 
 use crate::time_limit::TimedOut;
@@ -88,7 +88,7 @@ impl ContainerFeature {
     /// Records the outcome of an attempt to provide this feature to a container. A failure adds a
     /// problem, and a success clears it. `port` names the host's end of the container's interface.
     pub fn record(self, port: &str, outcome: Result<(), impl Display>) {
-        if outcome.is_ok() && lock().is_empty() {
+        if outcome.is_ok() && REGISTRY.lock().is_empty() {
             return;
         }
 
@@ -102,7 +102,7 @@ impl ContainerFeature {
         let subject = ProblemSubject::Feature(self, port);
 
         let Err(error) = outcome else {
-            lock().remove(&subject);
+            REGISTRY.lock().remove(&subject);
             return;
         };
 
@@ -129,7 +129,7 @@ pub fn set_notice(subject: &str, notice: Option<Notice>) -> bool {
     let subject = ProblemSubject::Named(subject.to_owned());
 
     let Some(mut notice) = notice else {
-        lock().remove(&subject);
+        REGISTRY.lock().remove(&subject);
         return false;
     };
 
@@ -137,7 +137,8 @@ pub fn set_notice(subject: &str, notice: Option<Notice>) -> bool {
         *text = one_line(text);
     }
 
-    let others = lock()
+    let others = REGISTRY
+        .lock()
         .keys()
         .filter(|other| matches!(other, ProblemSubject::Named(_)) && **other != subject)
         .count();
@@ -165,7 +166,7 @@ pub(crate) fn set_timeout(program: &str, error: Option<TimedOut>) {
                 time: Instant::now(),
             },
         )),
-        None => drop(lock().remove(&subject)),
+        None => drop(REGISTRY.lock().remove(&subject)),
     }
 }
 
@@ -180,13 +181,9 @@ fn insert(subject: ProblemSubject, problem: Problem) -> bool {
     current().insert(subject, problem.clone()) != Some(problem)
 }
 
-fn lock() -> MutexGuard<'static, BTreeMap<ProblemSubject, Problem>> {
-    REGISTRY.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Locks the registry, and removes the problems that have ended.
 fn current() -> MutexGuard<'static, BTreeMap<ProblemSubject, Problem>> {
-    let mut registry = lock();
+    let mut registry = REGISTRY.lock();
     registry.retain(|_, problem| !problem.has_ended());
 
     registry

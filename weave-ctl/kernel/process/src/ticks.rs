@@ -2,9 +2,9 @@
 //! up costs more than most of the tasks themselves. Each task therefore runs at multiples of its
 //! interval, counted from one common origin.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::time::{Sleep, sleep_until};
 use weave_types::next_multiple;
 
@@ -13,14 +13,14 @@ static ORIGIN: Mutex<Option<Instant>> = Mutex::new(None);
 /// Resets the common origin of all intervals to the current time, and returns it.
 #[must_use]
 pub fn start() -> Instant {
-    let mut origin = ORIGIN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut origin = ORIGIN.lock();
     *origin.insert(Instant::now())
 }
 
 /// Returns the common origin of all intervals. If it is not set yet, it becomes the current time.
 #[must_use]
 pub fn origin() -> Instant {
-    let mut origin = ORIGIN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut origin = ORIGIN.lock();
     *origin.get_or_insert_with(Instant::now)
 }
 

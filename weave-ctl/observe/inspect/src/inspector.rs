@@ -13,11 +13,12 @@ mod sample_tests;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -278,11 +279,7 @@ impl Inspector {
         let number = rand::random();
         let (sender, answer) = oneshot::channel();
         {
-            let mut waiting = self
-                .0
-                .waiting
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut waiting = self.0.waiting.lock();
             waiting.retain(|_, sender| !sender.is_closed());
             waiting.insert((peer, number), sender);
         }
@@ -305,11 +302,7 @@ impl Inspector {
             while answering.try_join_next().is_some() {}
             match serde_json::from_slice(&bytes) {
                 Ok(InspectorMessage::Answer(number, value)) => {
-                    let mut waiting = self
-                        .0
-                        .waiting
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner);
+                    let mut waiting = self.0.waiting.lock();
                     if let Some(requester) = waiting.remove(&(from, number)) {
                         let _ = requester.send(value);
                     }

@@ -18,9 +18,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use weave_dns_server::server::{DnsServer, DnsServerHandle, DnsSockets};
 use weave_dns_server::upstream::{DOCKER_DNS, IN_CONTAINER_ADDRESS};
@@ -135,10 +136,6 @@ impl ContainerDns {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, ContainerDnsState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Serves DNS in a container's network namespace until its last endpoint leaves. Returns as
     /// soon as queries are being redirected.
     pub(crate) async fn serve(
@@ -150,7 +147,7 @@ impl ContainerDns {
         let Some(dns) = self.dns.clone() else {
             return Ok(());
         };
-        if self.state().unsupported {
+        if self.state.lock().unsupported {
             return Err(UNSUPPORTED.to_owned());
         }
 
@@ -168,7 +165,7 @@ impl ContainerDns {
         querier: DnsClient,
         dns: DnsServerHandle,
     ) -> watch::Receiver<Option<Result<(), String>>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let id = ns.id();
 
         if let Some(container) = state.containers.get_mut(&id) {
@@ -201,7 +198,7 @@ impl ContainerDns {
 
     /// Stores a started server, unless the container's last endpoint has left meanwhile.
     fn server_started(&self, id: NetnsId, started: io::Result<RedirectedServer>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
 
         // If a container leaves and joins again quickly, two servers are started. Keep only the
         // first.
@@ -234,7 +231,7 @@ impl ContainerDns {
     /// Prepares for the daemon's exit, after which queries go to Docker's server. Installs a filter
     /// in each container that blocks names which Docker could resolve to the wrong container.
     pub(crate) fn leave_guards(&self) {
-        for container in self.state().containers.values() {
+        for container in self.state.lock().containers.values() {
             if let Some((RedirectedServer { redirect, .. }, dns)) =
                 container.server.as_ref().zip(self.dns.as_ref())
                 && let Err(error) = redirect.leave_guard(
@@ -257,7 +254,8 @@ impl ContainerDns {
     /// Like [`Self::leave`], but keeps the endpoint in the namespace `kept`.
     pub(crate) async fn leave_except(&self, endpoint: &str, kept: Option<NetnsId>) {
         for (_, container) in self
-            .state()
+            .state
+            .lock()
             .containers
             .iter_mut()
             .filter(|(netns, _)| Some(**netns) != kept)
@@ -271,7 +269,7 @@ impl ContainerDns {
 
     /// Stops answering, and leaves further queries in the sockets for the next daemon.
     pub(crate) fn hand_over(&self) {
-        self.state().containers.clear();
+        self.state.lock().containers.clear();
     }
 
     /// Gives the queries of all containers back to Docker's server.
@@ -281,7 +279,8 @@ impl ContainerDns {
 
     async fn end_servers(&self, is_selected: impl Fn(&ServedContainer) -> bool) {
         let selected: Vec<_> = self
-            .state()
+            .state
+            .lock()
             .containers
             .extract_if(.., |_, container| is_selected(container))
             .collect();
@@ -307,7 +306,7 @@ impl ContainerDns {
                 .filter_map(|record| record.container.namespace)
                 .map(|namespace| namespace.inode)
                 .collect();
-            wanted.extend(self.state().containers.keys().map(|netns| netns.ino));
+            wanted.extend(self.state.lock().containers.keys().map(|netns| netns.ino));
 
             // The previous daemon may have exited before it recorded a container's namespace. Such
             // sockets are claimed soon after startup, so release only those that stay unclaimed for
@@ -486,7 +485,8 @@ mod tests {
 
         let started = |container_dns: &ContainerDns| {
             container_dns
-                .state()
+                .state
+                .lock()
                 .containers
                 .get(&ns.id())
                 .map(|s| s.server.is_some())
@@ -566,7 +566,11 @@ mod tests {
             server: None,
             outcome: watch::Sender::default(),
         };
-        container_dns.state().containers.insert(ns.id(), container);
+        container_dns
+            .state
+            .lock()
+            .containers
+            .insert(ns.id(), container);
 
         container_dns.server_started(ns.id(), Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP)));
         let served = container_dns
@@ -574,6 +578,9 @@ mod tests {
             .await;
 
         assert_eq!(served.unwrap_err(), UNSUPPORTED);
-        assert!(container_dns.state().unsupported && container_dns.state().containers.is_empty());
+        assert!(
+            container_dns.state.lock().unsupported
+                && container_dns.state.lock().containers.is_empty()
+        );
     }
 }

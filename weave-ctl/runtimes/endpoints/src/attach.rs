@@ -38,7 +38,7 @@ use weave_types::usable;
 
 use crate::control::Pending;
 use crate::degraded::{self, FORMER_ADDRESS, NAMES};
-use crate::{EndpointSlot, Endpoints, EndpointsState, Error, Record, Runtime, UserChoices, locked};
+use crate::{EndpointSlot, Endpoints, EndpointsState, Error, Record, Runtime, UserChoices};
 
 /// Maximum number of records.
 const MAX_RECORDS: usize = 65_536;
@@ -179,11 +179,11 @@ struct AttachTransaction {
     /// Addresses that the owner had before.
     owned: Vec<Cidr>,
     /// Pending disk writes of newly allocated addresses.
-    unsaved: std::sync::Mutex<Vec<Pending>>,
+    unsaved: parking_lot::Mutex<Vec<Pending>>,
     /// Addresses that were taken for [`Record::inherited`].
-    second: std::sync::Mutex<Vec<Address>>,
+    second: parking_lot::Mutex<Vec<Address>>,
     /// Reasons why earlier addresses could not be taken again.
-    lost: std::sync::Mutex<Vec<String>>,
+    lost: parking_lot::Mutex<Vec<String>>,
 }
 
 impl EndpointSlot {
@@ -261,7 +261,7 @@ impl AttachTransaction {
         if ns.as_ref().is_some_and(|ns| ns.id() == state.nl.ns().id()) {
             return Err(ContainerError::HostNamespace.into());
         }
-        if before.is_none() && locked(&state.records).len() >= MAX_RECORDS {
+        if before.is_none() && state.records.lock().len() >= MAX_RECORDS {
             return Err(Error::Full);
         }
 
@@ -302,9 +302,9 @@ impl AttachTransaction {
 
         Ok(Self {
             owned: state.control.lookup(&slot.key).await?,
-            unsaved: std::sync::Mutex::default(),
-            lost: std::sync::Mutex::default(),
-            second: std::sync::Mutex::default(),
+            unsaved: parking_lot::Mutex::default(),
+            lost: parking_lot::Mutex::default(),
+            second: parking_lot::Mutex::default(),
             slot,
             before,
             port,
@@ -350,7 +350,7 @@ impl AttachTransaction {
         );
         let mut notes = plugged?;
 
-        let unsaved = std::mem::take(&mut *locked(&self.unsaved));
+        let unsaved = std::mem::take(&mut *self.unsaved.lock());
         try_join_all(unsaved).await?;
         notes.extend(
             saved.err().map(|why| {
@@ -360,7 +360,7 @@ impl AttachTransaction {
 
         state.succeed(&record).await;
         if self.port.is_none() || request.is_explicit {
-            FORMER_ADDRESS.record(&record.port, degraded::outcome(&locked(&self.lost)));
+            FORMER_ADDRESS.record(&record.port, degraded::outcome(&self.lost.lock()));
         }
 
         let unregistered = self.register(&record, request.is_explicit).await;
@@ -531,7 +531,7 @@ impl AttachTransaction {
         // If saving fails now, the change is written to the disk later.
         let _ = slot.store(self.before.clone()).await;
 
-        let second = std::mem::take(&mut *locked(&self.second));
+        let second = std::mem::take(&mut *self.second.lock());
         for addr in second {
             control.release_anonymous(addr).await?;
         }

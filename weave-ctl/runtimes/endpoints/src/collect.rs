@@ -167,7 +167,7 @@ impl Endpoints {
     /// between allocating and saving, or if a client allocated through the HTTP API. An owner is
     /// released only if its name refers to a network namespace that no longer exists.
     async fn check_owners(&self, missing: &mut MissingContainers) -> Result<(), Error> {
-        let recorded: BTreeSet<_> = crate::locked(&self.0.records).keys().cloned().collect();
+        let recorded: BTreeSet<_> = self.0.records.lock().keys().cloned().collect();
 
         // Listing the namespaces reads all of `/proc`, so it is done at most once, and only if an
         // owner needs it.

@@ -44,7 +44,7 @@ mod secondary;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 pub use attach::{AttachOutcome, InterfaceRequest, InvalidRequest, WantedAddress};
 use control::ControlPlane;
@@ -52,6 +52,7 @@ pub use error::Error;
 pub use files::{ContainerFiles, on_host};
 pub use namespace::SavedNamespace;
 pub use networks::check_network;
+use parking_lot::Mutex;
 pub use record::{Assigned, EndpointContainer, Options, Record, Runtime, UserChoices};
 use serde_json::Value;
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
@@ -212,7 +213,7 @@ impl Endpoints {
     /// Returns a warning for each subnet of attached containers that overlaps the default subnet.
     #[must_use]
     pub fn not_isolated(&self) -> BTreeSet<String> {
-        let records = locked(&self.0.records);
+        let records = self.0.records.lock();
         let addresses: Vec<_> = records
             .values()
             .filter(|record| !record.port.is_empty())
@@ -258,7 +259,7 @@ impl Endpoints {
     }
 
     fn lock_of(&self, key: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut locks = locked(&self.0.locks);
+        let mut locks = self.0.locks.lock();
         locks.retain(|_, lock| lock.strong_count() > 0);
         let lock = locks.get(key).and_then(Weak::upgrade).unwrap_or_default();
         locks.insert(key.to_owned(), Arc::downgrade(&lock));
@@ -268,7 +269,7 @@ impl Endpoints {
 
 impl EndpointsState {
     fn select(&self, is_wanted: impl Fn(&Record) -> bool) -> Vec<Record> {
-        let all = locked(&self.records);
+        let all = self.records.lock();
         all.values()
             .filter(|record| is_wanted(record))
             .cloned()
@@ -291,7 +292,7 @@ impl EndpointSlot {
     /// Returns the record with this key.
     #[must_use]
     pub fn record(&self) -> Option<Record> {
-        locked(&self.state.records).get(&self.key).cloned()
+        self.state.records.lock().get(&self.key).cloned()
     }
 
     /// Returns the port of the record; `None` if either does not exist. A port that another program
@@ -326,8 +327,8 @@ impl EndpointSlot {
     /// memory, and is saved later.
     async fn store(&self, record: Option<Record>) -> Result<(), RequestError> {
         let before = match record.clone() {
-            Some(record) => locked(&self.state.records).insert(self.key.clone(), record),
-            None => locked(&self.state.records).remove(&self.key),
+            Some(record) => self.state.records.lock().insert(self.key.clone(), record),
+            None => self.state.records.lock().remove(&self.key),
         };
         if before == record {
             return Ok(());
@@ -361,8 +362,4 @@ fn await_description(settings: &EndpointSettings, control: &ControlPlane, record
         zone.containers
             .await_description(record.key(), address.cidr.ip());
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

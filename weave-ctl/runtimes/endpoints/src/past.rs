@@ -13,7 +13,7 @@ use weave_types::address::{Address, Cidr, ipv4};
 use weave_types::owner::OwnerId;
 
 use crate::record::is_runtime_id;
-use crate::{Endpoints, EndpointsState, Error, Record, Runtime, UserChoices, locked};
+use crate::{Endpoints, EndpointsState, Error, Record, Runtime, UserChoices};
 
 /// Key prefix that distinguishes saved entries from the records in the same table.
 pub(crate) const PREFIX: &str = "past:";
@@ -141,7 +141,7 @@ impl EndpointsState {
 
     /// Asks the allocator to reserve the addresses in the entries that an earlier daemon saved.
     pub(crate) async fn spare_all(&self) {
-        let all: Vec<_> = locked(&self.past).values().cloned().collect();
+        let all: Vec<_> = self.past.lock().values().cloned().collect();
         for entry in &all {
             self.spare(entry).await;
         }
@@ -156,7 +156,7 @@ impl EndpointsState {
         };
 
         let evicted = {
-            let mut all = locked(&self.past);
+            let mut all = self.past.lock();
             if matches!(all.get(record.key()), Some(known) if known.port == entry.port) {
                 return;
             }
@@ -191,7 +191,7 @@ impl EndpointsState {
         change: impl Fn(&mut PastInterface),
     ) {
         let mut changed = Vec::new();
-        locked(&self.past).retain(|key, entry| {
+        self.past.lock().retain(|key, entry| {
             if !is_meant(entry) {
                 return true;
             }
@@ -223,7 +223,7 @@ impl EndpointsState {
     /// name or ID. Returns whether such a container is known.
     pub(crate) async fn remove_past_names(&self, container: &str, name: Option<&str>) -> bool {
         let is_meant = |entry: &PastInterface| entry.name.0 == container || entry.id == container;
-        let is_known = locked(&self.past).values().any(is_meant);
+        let is_known = self.past.lock().values().any(is_meant);
 
         self.change_past(is_meant, |entry| {
             entry
@@ -249,7 +249,8 @@ impl EndpointsState {
             return sibling.chosen;
         }
 
-        locked(&self.past)
+        self.past
+            .lock()
             .values()
             .filter(|entry| entry.id == id && entry.has_choices())
             .max_by_key(|entry| entry.ended)
@@ -307,7 +308,9 @@ impl Endpoints {
             state.remember(&ended).await;
         }
 
-        let latest = locked(&state.past)
+        let latest = state
+            .past
+            .lock()
             .values()
             .filter(|entry| entry.name == name)
             .filter_map(|entry| Some((*entry.addresses_in(subnet).first()?, entry)))

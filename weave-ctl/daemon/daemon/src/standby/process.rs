@@ -3,10 +3,11 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use parking_lot::Mutex;
 use socket2::{SockRef, Socket};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
@@ -37,10 +38,6 @@ struct StandbyProcess {
     holder: Mutex<SocketKeeper>,
     /// Signals that the daemon may have left sockets to this process.
     is_needed: Notify,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs the standby process. `plugin_dir` is the directory in which Docker looks for plugins.
@@ -98,7 +95,7 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
         while FileId::of(&address) == own_file {
             tokio::select! {
                 elapsed = standby.pause() => standby.tick(elapsed),
-                _ = terminated.recv() => standby.exit(&mut lock(&standby.holder)),
+                _ = terminated.recv() => standby.exit(&mut standby.holder.lock()),
             }
         }
     });
@@ -132,20 +129,20 @@ fn initial_sockets(paths: &Paths, plugin_dir: &Path) -> io::Result<SocketKeeper>
 impl StandbyProcess {
     /// Waits for the next tick, and returns the time that has passed without a heartbeat.
     async fn pause(&self) -> Duration {
-        if !lock(&self.holder).is_idle() {
+        if !self.holder.lock().is_idle() {
             tokio::time::sleep(TICK).await;
             return TICK;
         }
 
         let start = Instant::now();
         let _ = tokio::time::timeout(IDLE_TICK, self.is_needed.notified()).await;
-        let silent_since = start.max(lock(&self.holder).last_heartbeat);
+        let silent_since = start.max(self.holder.lock().last_heartbeat);
         silent_since.elapsed().min(IDLE_TICK)
     }
 
     fn tick(&self, elapsed: Duration) {
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]);
-        let mut holder = lock(&self.holder);
+        let mut holder = self.holder.lock();
         holder.advance(elapsed);
         self.exit_if_finished(&mut holder);
     }
@@ -173,7 +170,7 @@ impl StandbyProcess {
         let mut idle_checks = 0_u32;
         loop {
             std::thread::sleep(DNS_CHECK_INTERVAL);
-            let is_stopped = lock(&self.holder).daemon == DaemonPresence::Stopped;
+            let is_stopped = self.holder.lock().daemon == DaemonPresence::Stopped;
             if !is_stopped || host_dns::has_clients(run_dir, runtime) {
                 idle_checks = 0;
                 continue;
@@ -181,7 +178,7 @@ impl StandbyProcess {
 
             idle_checks = idle_checks.saturating_add(1);
             // The lock keeps a new daemon from connecting and writing its record meanwhile.
-            let holder = lock(&self.holder);
+            let holder = self.holder.lock();
             if idle_checks >= MAX_IDLE_CHECKS && holder.daemon == DaemonPresence::Stopped {
                 host_dns::release_dns_port(run_dir);
             }
@@ -204,7 +201,7 @@ impl StandbyProcess {
                 host_dns::release_dns_port(&self.paths.run_dir);
             }
 
-            let mut holder = lock(&self.holder);
+            let mut holder = self.holder.lock();
             holder.disconnect(if expects_restart {
                 DaemonPresence::EXPECTED
             } else {
@@ -227,14 +224,14 @@ impl StandbyProcess {
                 data_dir,
             } => {
                 *expects_restart = is_supervised;
-                let mut holder = lock(&self.holder);
+                let mut holder = self.holder.lock();
                 holder.daemon = DaemonPresence::Connected;
                 holder.paths.data_dir = data_dir;
                 drop(holder);
                 self.welcome(channel)?;
             }
             StandbyRequest::Hold { key, is_served } => {
-                let mut holder = lock(&self.holder);
+                let mut holder = self.holder.lock();
                 if let Some(socket) = socket {
                     holder.keep(key.clone(), socket, SocketCreator::Weave);
                 }
@@ -242,10 +239,10 @@ impl StandbyProcess {
                 self.is_needed.notify_one();
             }
             StandbyRequest::Release(key) => {
-                lock(&self.holder).release(&key);
+                self.holder.lock().release(&key);
                 self.is_needed.notify_one();
             }
-            StandbyRequest::Heartbeat => lock(&self.holder).heartbeat(),
+            StandbyRequest::Heartbeat => self.holder.lock().heartbeat(),
             StandbyRequest::ExpectRestart(expected) => *expects_restart = expected,
             StandbyRequest::Sync => channel.send(&StandbyReply::Synced, None)?,
         }
@@ -255,7 +252,7 @@ impl StandbyProcess {
     /// Passes all sockets to a daemon. The lock is released before sending, because the daemon may
     /// hang.
     fn welcome(&self, channel: &StandbyChannel) -> io::Result<()> {
-        let sockets = lock(&self.holder).sockets();
+        let sockets = self.holder.lock().sockets();
         for (key, socket) in sockets {
             channel.send(&StandbyReply::Socket(key), Some(&socket))?;
         }

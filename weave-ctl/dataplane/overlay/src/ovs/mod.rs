@@ -18,9 +18,10 @@ mod upcalls;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
+use parking_lot::Mutex;
 use weave_common::{Counters, Heartbeat, MAX_PORTS, NeighbourTraffic, NextHop};
 use weave_host_net::ovs_devices::DATAPATH;
 use weave_netlink::Mac;
@@ -68,12 +69,6 @@ pub struct OpenVswitch {
     hops_file: PathBuf,
     /// The next hops that were last saved in `hops_file`.
     hops: BTreeMap<u32, NextHop>,
-}
-
-/// Locks the shared state. Poisoning is ignored, because the next [`KernelFlows::read_back`]
-/// corrects the kernel's flows.
-fn lock(kernel: &Mutex<KernelFlows>) -> MutexGuard<'_, KernelFlows> {
-    kernel.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl OpenVswitch {
@@ -124,18 +119,18 @@ impl OpenVswitch {
     /// Returns the state of the datapath.
     #[must_use]
     pub fn status(&self) -> OvsDatapathStatus {
-        lock(&self.kernel).status.clone()
+        self.kernel.lock().status.clone()
     }
 
     /// Returns the frame counters from which the traffic sampler measures each neighbour. Only one
     /// sampler may use them.
     #[must_use]
     pub fn meter(&self) -> Box<dyn TrafficMeter> {
-        Box::new(Arc::clone(&lock(&self.kernel).flows.statistics.meter))
+        Box::new(Arc::clone(&self.kernel.lock().flows.statistics.meter))
     }
 
     fn set_port(&self, number: u32, name: &str, ifindex: u32, queue: UpcallQueue) -> Result<()> {
-        let client = &mut lock(&self.kernel).client;
+        let client = &mut self.kernel.lock().client;
         client
             .direct_misses(self.queues[UpcallQueue::Bridge as usize])
             .and_then(|()| client.set_port(number, name, ifindex, self.queues[queue as usize]))
@@ -180,13 +175,13 @@ impl Backend for OpenVswitch {
     }
 
     fn set_short_id(&mut self, id: u16) -> Result<()> {
-        let mut kernel = lock(&self.kernel);
+        let mut kernel = self.kernel.lock();
         kernel.flows.set_short_id(id.into());
         kernel.write().context(CANNOT_WRITE)
     }
 
     fn set_container_macs(&mut self, macs: &BTreeSet<Mac>) {
-        let mut kernel = lock(&self.kernel);
+        let mut kernel = self.kernel.lock();
         kernel.flows.set_container_macs(macs);
         let _repeated_later = kernel.write();
     }
@@ -196,7 +191,7 @@ impl Backend for OpenVswitch {
     }
 
     fn apply(&mut self, tables: &ForwardingTables) -> Result<()> {
-        let mut kernel = lock(&self.kernel);
+        let mut kernel = self.kernel.lock();
         kernel.flows.set_tables(tables);
 
         if let Some(receiver) = self.receiver.take() {
@@ -252,11 +247,11 @@ impl Backend for OpenVswitch {
             );
         }
 
-        lock(&self.kernel).flows.clear();
+        self.kernel.lock().flows.clear();
         self.apply(&ForwardingTables::default())?;
 
         // The kernel may also have flows that were never adopted, or whose deletion has failed.
-        match lock(&self.kernel).read_back() {
+        match self.kernel.lock().read_back() {
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(()),
             result => result.context(CANNOT_WRITE),
         }
@@ -266,14 +261,14 @@ impl Backend for OpenVswitch {
         // Callers remove the encryption of next hops that are no longer listed. A flow that could
         // not be deleted may still use such a hop, so fail until it is gone.
         ensure!(
-            !lock(&self.kernel).has_stale_flows,
+            !self.kernel.lock().has_stale_flows,
             "outdated flows of Open vSwitch are not deleted yet"
         );
         Ok(self.hops.clone())
     }
 
     fn learnt_macs(&self) -> Result<Vec<LearntMac>> {
-        let kernel = lock(&self.kernel);
+        let kernel = self.kernel.lock();
         let now = kernel.now();
         let macs = kernel
             .flows
@@ -289,7 +284,7 @@ impl Backend for OpenVswitch {
     }
 
     fn traffic(&self, short_id: u16) -> Result<NeighbourTraffic> {
-        let traffic = &lock(&self.kernel).flows.statistics.traffic;
+        let traffic = &self.kernel.lock().flows.statistics.traffic;
         Ok(traffic.get(&short_id.into()).copied().unwrap_or_default())
     }
 
@@ -299,7 +294,7 @@ impl Backend for OpenVswitch {
             Err(_) => Counters::NAMES.map(|name| (name, 0)).into(),
         };
 
-        for (name, count) in &lock(&self.kernel).flows.statistics.verdicts {
+        for (name, count) in &self.kernel.lock().flows.statistics.verdicts {
             *verdicts.entry(name).or_default() += count;
         }
         Ok(verdicts)

@@ -3,15 +3,16 @@
 
 use std::io::{self, PipeReader, PipeWriter};
 use std::os::fd::{AsFd, AsRawFd};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use weave_netlink::openvswitch::UpcallSocket;
 use weave_paths::SAMPLE_INTERVAL;
 
+use super::OnHeartbeat;
 use super::kernel::KernelFlows;
-use super::{OnHeartbeat, lock};
 
 /// Maximum number of upcalls from one socket before the others have their turn.
 const BATCH: usize = 64;
@@ -81,7 +82,7 @@ impl UpcallReceiver {
                     Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {
                         // The socket has overflowed. So many misses may mean that flows were
                         // deleted, so read the flows back as soon as possible.
-                        lock(&self.kernel).status.overflows += 1;
+                        self.kernel.lock().status.overflows += 1;
                         due = earliest;
                     }
                     Err(_would_block) => {}
@@ -100,7 +101,7 @@ impl UpcallReceiver {
                 earliest =
                     Instant::now() + (started.elapsed() * READ_BACK_PAUSE_FACTOR).min(MAX_PAUSE);
 
-                let is_sampled = lock(&self.kernel).flows.statistics.is_sampled();
+                let is_sampled = self.kernel.lock().flows.statistics.is_sampled();
                 let interval = if is_sampled {
                     SAMPLE_INTERVAL
                 } else {
@@ -133,7 +134,9 @@ impl UpcallReceiver {
         for _ in 0..BATCH {
             let [key, frame] = self.sockets[queue].receive()?;
             let heartbeat =
-                lock(&self.kernel).on_upcall(key, frame, queue != UpcallQueue::Heartbeats as usize);
+                self.kernel
+                    .lock()
+                    .on_upcall(key, frame, queue != UpcallQueue::Heartbeats as usize);
             if let Some(heartbeat) = heartbeat {
                 (self.on_heartbeat)(heartbeat);
             }
@@ -142,7 +145,7 @@ impl UpcallReceiver {
     }
 
     fn read_back(&self) {
-        let mut kernel = lock(&self.kernel);
+        let mut kernel = self.kernel.lock();
         let failure = kernel.read_back().err().map(|error| error.to_string());
 
         if let Some(error) = failure.as_ref()

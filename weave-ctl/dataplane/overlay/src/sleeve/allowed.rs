@@ -5,8 +5,8 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use weave_common::allowed::{Admission, AllowedTable, Audience, FrameRoute, MacAuthority, Packet};
 use weave_common::{Ipv6, ip_addr};
 use weave_types::Now;
@@ -24,7 +24,7 @@ pub(crate) struct AddressRefusals(Mutex<BTreeMap<PeerName, (IpAddr, Now)>>);
 
 impl AddressRefusals {
     pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<PeerName, (IpAddr, Now)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, PipeReader, PipeWriter};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use weave_paths::SessionId;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
@@ -203,7 +204,7 @@ impl SleeveEngine {
         self.earlier = self.counters();
         self.context.counters = Arc::default();
         self.thread_counters.clear();
-        *self.failed.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.failed.lock() = None;
         self.start_threads()
     }
 
@@ -289,7 +290,7 @@ impl SleeveEngine {
             if let Err(error) = run(stop.as_fd()) {
                 // The event loop checks for failed threads, and restarts the engine.
                 tracing::debug!(thread, %error, "a thread of sleeve has failed");
-                let mut failed = failed.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut failed = failed.lock();
                 failed.get_or_insert_with(|| format!("{thread}: {error}"));
             }
         })?;
@@ -348,11 +349,7 @@ impl SleeveEngine {
     /// does not work until [`SleeveEngine::restart`].
     #[must_use]
     pub fn error(&self) -> Option<String> {
-        let failed = self
-            .failed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let failed = self.failed.lock().clone();
         failed.or_else(|| {
             let ended = self.threads.iter().find(|thread| thread.is_finished())?;
             Some(format!(
@@ -385,10 +382,7 @@ impl SleeveEngine {
         self.published
             .change(|snapshot| snapshot.tables = Arc::new(tables));
 
-        let mut sender = self
-            .held_sender
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut sender = self.held_sender.lock();
         if let Some(sender) = sender.as_mut() {
             sender.send_queued(&self.published.get());
         }
@@ -506,10 +500,7 @@ impl SleeveEngine {
     /// Handles the complete packets at the start of what has arrived on a peer's TCP stream, and
     /// returns their length in bytes.
     pub fn receive(&self, peer: PeerName, bytes: &mut [u8]) -> usize {
-        let mut incoming = self
-            .from_streams
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut incoming = self.from_streams.lock();
         let packets = super::stream::packets(bytes);
         let end = packets.last().map_or(0, |last| last.end);
         if let Some(incoming) = incoming.as_mut() {

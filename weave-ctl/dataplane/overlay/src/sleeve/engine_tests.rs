@@ -11,9 +11,10 @@ use std::io::{IoSlice, IoSliceMut, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use weave_mesh::ConnId;
@@ -65,7 +66,7 @@ impl SleeveHost {
         let start = move || {
             SleeveEngine::start(
                 config,
-                Arc::new(move |conn, event| seen.lock().unwrap().push((conn, event))),
+                Arc::new(move |conn, event| seen.lock().push((conn, event))),
             )
         };
         let engine = Arc::new(ns.run(start).await.unwrap().unwrap());
@@ -259,7 +260,7 @@ impl SleeveHost {
     async fn wait_event(&self, conn: u64, event: PathEvent) {
         let event = (SessionId::Connection(ConnId(conn)), event);
         self.wait_for(&format!("{event:?}"), |host| {
-            host.events.lock().unwrap().contains(&event)
+            host.events.lock().contains(&event)
         })
         .await;
     }
@@ -689,7 +690,6 @@ async fn malformed_and_forged_datagrams_are_dropped() {
     assert!(
         b.events
             .lock()
-            .unwrap()
             .iter()
             .all(|(conn, _)| *conn == SessionId::Connection(ConnId(1)))
     );

@@ -6,7 +6,7 @@
 //! path is not open yet.
 
 use std::io::IoSlice;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use weave_common::{ip_addr, multicast};
 
@@ -184,10 +184,7 @@ impl FrameSender {
     ) {
         let context = Arc::clone(&self.context);
         let now = context.now();
-        let mut held = context
-            .queued
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut held = context.queued.lock();
 
         if held.count_demand(now, peers.dst) {
             context.counters.drop_held.add(held.expire(now));
@@ -218,11 +215,7 @@ impl FrameSender {
 
     /// Sends the queued frames of all peers that now have a path.
     pub(crate) fn send_queued(&mut self, snapshot: &SleeveSnapshot) {
-        let mut held = self
-            .context
-            .queued
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.context.queued.lock();
         let expired = held.expire(self.context.now());
         self.context.counters.drop_held.add(expired);
         let frames = held.take(|dst| snapshot.tables.unicast.contains_key(&dst));

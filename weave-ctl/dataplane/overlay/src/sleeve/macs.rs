@@ -5,9 +5,9 @@
 //! source address was last seen. It never lets another peer claim the address of a local container.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use weave_common::allowed::MacAuthority;
 use weave_common::{MAX_MACS, MacEntry};
 use weave_types::Now;
@@ -90,14 +90,11 @@ impl SleeveMacTable {
     /// Sets the addresses of containers' interfaces on this host, and forgets entries that place
     /// them at another peer.
     pub(crate) fn set_container_macs(&self, macs: BTreeSet<Mac>) {
-        if *self.container_macs() == macs {
+        if *self.container_macs.read() == macs {
             return;
         }
 
-        self.container_macs
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone_from(&macs);
+        self.container_macs.write().clone_from(&macs);
 
         for mac in macs {
             let mut shard = self.write(mac);
@@ -108,12 +105,6 @@ impl SleeveMacTable {
                 shard.remove(&mac);
             }
         }
-    }
-
-    fn container_macs(&self) -> RwLockReadGuard<'_, BTreeSet<Mac>> {
-        self.container_macs
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the location of an address, if known. Multicast addresses have none.
@@ -155,7 +146,7 @@ impl SleeveMacTable {
     pub(crate) fn list(&self) -> Vec<(Mac, MacLocation, Now)> {
         let mut list = Vec::new();
         for shard in &self.shards {
-            let shard = shard.read().unwrap_or_else(PoisonError::into_inner);
+            let shard = shard.read();
             list.extend(
                 shard
                     .iter()
@@ -194,7 +185,7 @@ impl SleeveMacTable {
             _ => {}
         }
 
-        if location != MacLocation::Local && self.container_macs().contains(&mac) {
+        if location != MacLocation::Local && self.container_macs.read().contains(&mac) {
             return Err(SpoofedMac);
         }
 
@@ -218,23 +209,18 @@ impl SleeveMacTable {
 
     fn retain(&self, keep: impl Fn(&MacTableEntry) -> bool) {
         for shard in &self.shards {
-            let mut shard = shard.write().unwrap_or_else(PoisonError::into_inner);
+            let mut shard = shard.write();
             shard.retain(|_, entry| keep(entry));
         }
     }
 
-    /// Locks the shard of an address for reading. A poisoned lock is ignored, because no operation
-    /// leaves a map in an inconsistent state.
+    /// Locks the shard of an address for reading.
     fn read(&self, mac: Mac) -> RwLockReadGuard<'_, Shard> {
-        self.shard(mac)
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.shard(mac).read()
     }
 
     fn write(&self, mac: Mac) -> RwLockWriteGuard<'_, Shard> {
-        self.shard(mac)
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.shard(mac).write()
     }
 
     fn shard(&self, mac: Mac) -> &RwLock<Shard> {

@@ -2,8 +2,9 @@
 //! keys.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use weave_paths::TrafficSource;
 use weave_types::name::PeerName;
 
@@ -30,12 +31,12 @@ pub(crate) struct SleevePeers {
 
 impl SleevePeers {
     pub(crate) fn get(&self, name: PeerName) -> Option<Arc<SleevePeer>> {
-        let by_name = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
+        let by_name = self.by_name.lock();
         by_name.get(&name)?.upgrade()
     }
 
     pub(crate) fn get_or_add(&self, name: PeerName) -> Arc<SleevePeer> {
-        let mut by_name = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_name = self.by_name.lock();
         if let Some(peer) = by_name.get(&name).and_then(Weak::upgrade) {
             return peer;
         }

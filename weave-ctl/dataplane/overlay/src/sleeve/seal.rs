@@ -3,7 +3,8 @@
 //! time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::SleeveEncryption;
 use super::cipher::gcm::GcmCipher;
@@ -138,8 +139,7 @@ impl Opener {
         opened.ok_or(OpenError::Forged)?;
 
         let window = &self.windows[usize::from(number & DF != 0)];
-        // A poisoned lock can be ignored: no code under the lock can panic.
-        let mut window = window.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut window = window.lock();
         if window.accept(number & !DF) {
             Ok(records)
         } else {

@@ -1,9 +1,10 @@
 //! Context of a sleeve worker thread: sockets, counters and settings.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use weave_paths::SessionId;
 use weave_types::Now;
 use weave_types::name::PeerName;

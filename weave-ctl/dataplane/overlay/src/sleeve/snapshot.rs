@@ -8,9 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use weave_paths::SessionId;
 use weave_types::Now;
 use weave_types::allowed::AllowedAddresses;
@@ -255,19 +256,15 @@ pub(crate) struct SharedSnapshot {
 }
 
 impl SharedSnapshot {
-    fn lock(&self) -> MutexGuard<'_, Arc<SleeveSnapshot>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the current snapshot.
     #[must_use]
     pub(crate) fn get(&self) -> Arc<SleeveSnapshot> {
-        Arc::clone(&self.lock())
+        Arc::clone(&self.current.lock())
     }
 
     /// Publishes a changed snapshot.
     pub(crate) fn change(&self, edit: impl FnOnce(&mut SleeveSnapshot)) {
-        let mut current = self.lock();
+        let mut current = self.current.lock();
         edit(Arc::make_mut(&mut current));
         self.generation.fetch_add(1, Ordering::Release);
     }

@@ -1,8 +1,8 @@
 //! Queue of the packets that wait for the TCP stream to a peer (wire.md 14.1).
 
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// Queue size in bytes at which further packets are dropped, so that the containers' TCP slows down
@@ -33,14 +33,11 @@ impl StreamQueue {
 
     /// Drops the waiting packets.
     pub fn clear(&self) {
-        self.bytes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clear();
+        self.bytes.lock().clear();
     }
 
     fn push_below<'a>(&self, capacity: usize, packets: impl Iterator<Item = &'a [u8]>) -> bool {
-        let mut bytes = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut bytes = self.bytes.lock();
         let has_room = bytes.len() < capacity;
         for packet in packets.take_while(|_| has_room) {
             bytes.extend_from_slice(&(packet.len() as u16).to_be_bytes());
@@ -56,10 +53,7 @@ impl StreamQueue {
     pub async fn take(&self, batch: &mut Vec<u8>) {
         self.filled.notified().await;
         batch.clear();
-        std::mem::swap(
-            batch,
-            &mut self.bytes.lock().unwrap_or_else(PoisonError::into_inner),
-        );
+        std::mem::swap(batch, &mut self.bytes.lock());
     }
 }
 

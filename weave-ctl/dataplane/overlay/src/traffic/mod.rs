@@ -11,8 +11,9 @@ pub mod bpf;
 pub(crate) mod tally;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 use weave_paths::{SAMPLE_INTERVAL, TrafficSample, TrafficSource};
@@ -44,15 +45,12 @@ pub struct Wakeups {
 impl Wakeups {
     /// Announces the first frame to a source after a pause.
     pub fn add(&self, source: TrafficSource) {
-        self.sources
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(source);
+        self.sources.lock().insert(source);
         self.added.notify_one();
     }
 
     fn take(&self) -> BTreeSet<TrafficSource> {
-        let mut sources = self.sources.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sources = self.sources.lock();
         std::mem::take(&mut *sources)
     }
 }

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use weave_paths::{TrafficSample, TrafficSource};
 
 use super::{TrafficMeter, Wakeups};
@@ -61,10 +62,7 @@ impl Tallies {
             received_packets: AtomicU64::new(0),
         });
 
-        let mut by_source = self
-            .by_source
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut by_source = self.by_source.lock();
         by_source.retain(|_, tally| tally.strong_count() > 0);
         by_source.insert(source, Arc::downgrade(&tally));
 
@@ -72,10 +70,7 @@ impl Tallies {
     }
 
     fn get(&self, source: TrafficSource) -> Option<Arc<Tally>> {
-        let by_source = self
-            .by_source
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let by_source = self.by_source.lock();
         by_source.get(&source)?.upgrade()
     }
 }

@@ -16,10 +16,11 @@ mod tests;
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use ring::hmac;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -99,7 +100,11 @@ struct StreamRegistration(DatagramRoute);
 impl Drop for StreamRegistration {
     fn drop(&mut self) {
         let route = &self.0;
-        route.endpoint.streams().remove(&(route.remote, route.id));
+        route
+            .endpoint
+            .streams
+            .lock()
+            .remove(&(route.remote, route.id));
         route.send(&DatagramBody::Reset);
     }
 }
@@ -131,7 +136,7 @@ impl Endpoint {
         let serial = self.dials.fetch_add(1, Ordering::Relaxed);
         let route = self.route(remote, self.sign(&format!("stream {serial}")));
         let (sender, mut queue) = mpsc::channel(MAX_QUEUED);
-        self.streams().insert((remote, route.id), sender);
+        self.streams.lock().insert((remote, route.id), sender);
         let registration = StreamRegistration(route);
 
         for _ in 0..HELLOS {
@@ -154,7 +159,7 @@ impl Endpoint {
 
     /// Resets all streams, as the kernel does with the TCP connections of a process that ends.
     pub fn reset_all(self: &Arc<Self>) {
-        let streams = std::mem::take(&mut *self.streams());
+        let streams = std::mem::take(&mut *self.streams.lock());
         for (remote, id) in streams.into_keys() {
             self.route(remote, id).send(&DatagramBody::Reset);
         }
@@ -165,7 +170,7 @@ impl Endpoint {
         let Some((id, body)) = DatagramBody::decode(datagram) else {
             return;
         };
-        if let Some(queue) = self.streams().get(&(from, id)) {
+        if let Some(queue) = self.streams.lock().get(&(from, id)) {
             // If the queue is full, the datagram is dropped like any lost packet.
             let _ = queue.try_send(body);
             return;
@@ -206,7 +211,7 @@ impl Endpoint {
 
         let (sender, queue) = mpsc::channel(MAX_QUEUED);
         let _ = sender.try_send(first);
-        self.streams().insert((route.remote, route.id), sender);
+        self.streams.lock().insert((route.remote, route.id), sender);
         let registration = StreamRegistration(route);
         slot.send(IncomingUdpStream {
             registration,
@@ -226,9 +231,5 @@ impl Endpoint {
     fn sign(&self, text: &str) -> u64 {
         let tag = hmac::sign(&self.key, text.as_bytes());
         u64::from_be_bytes(std::array::from_fn(|index| tag.as_ref()[index]))
-    }
-
-    fn streams(&self) -> MutexGuard<'_, Streams> {
-        self.streams.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

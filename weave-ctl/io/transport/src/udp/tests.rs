@@ -31,11 +31,11 @@ impl VirtualNetwork {
         let (wire, mut in_flight) = mpsc::unbounded_channel();
 
         let send = move |datagram: &[u8], to, _| {
-            let mut sent = network.sent.lock().unwrap();
+            let mut sent = network.sent.lock();
             sent.push(datagram.to_vec());
 
             if noise(sent.len()) % 100 >= network.loss_percent.load(Ordering::Relaxed)
-                && let Some(receiver) = network.hosts.lock().unwrap().get(&to)
+                && let Some(receiver) = network.hosts.lock().get(&to)
             {
                 let _ = wire.send((
                     Instant::now() + LATENCY,
@@ -55,13 +55,12 @@ impl VirtualNetwork {
 
         self.hosts
             .lock()
-            .unwrap()
             .insert(address(host), Arc::clone(&endpoint));
         (endpoint, incoming)
     }
 
     fn take_sent(&self) -> Vec<Vec<u8>> {
-        std::mem::take(&mut self.sent.lock().unwrap())
+        std::mem::take(&mut self.sent.lock())
     }
 }
 
@@ -123,7 +122,7 @@ async fn a_closed_stopped_or_restarted_end_is_noticed_at_once() {
     assert_eq!(error_within(2 * LATENCY, &mut dialled).await, reset);
 
     let (network, mut dialled, _accepted) = pair().await;
-    let stopping = Arc::clone(&network.hosts.lock().unwrap()[&address(2)]);
+    let stopping = Arc::clone(&network.hosts.lock()[&address(2)]);
     stopping.reset_all();
     assert_eq!(error_within(2 * LATENCY, &mut dialled).await, reset);
 
@@ -180,7 +179,7 @@ async fn spoofed_datagrams_leave_no_state_and_are_not_amplified() {
     let (network, mut dialled, mut accepted) = pair().await;
     let (id, _) = DatagramBody::decode(&network.take_sent()[0]).unwrap();
     let (victim, mut incoming) = network.host(3);
-    let connected = Arc::clone(&network.hosts.lock().unwrap()[&address(2)]);
+    let connected = Arc::clone(&network.hosts.lock()[&address(2)]);
 
     for kind in 0..9 {
         for length in [0, 7, 8, 40, 2000] {
@@ -202,13 +201,13 @@ async fn spoofed_datagrams_leave_no_state_and_are_not_amplified() {
 
     let open = DatagramBody::Open(cookie, Vec::new()).encode(5);
     victim.receive(address(9), &open);
-    assert!(victim.streams().is_empty());
+    assert!(victim.streams.lock().is_empty());
     victim.receive(address(8), &open);
     assert_eq!(incoming.try_recv().unwrap().remote(), address(8));
 
     assert!(timeout(2 * COOKIE_PERIOD, incoming.recv()).await.is_err());
     victim.receive(address(8), &open);
-    assert!(victim.streams().is_empty());
+    assert!(victim.streams.lock().is_empty());
 
     dialled.write_u8(1).await.unwrap();
     assert_eq!(accepted.read_u8().await.unwrap(), 1);

@@ -8,8 +8,8 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use weave_container_net::docker_veth;
 use weave_containers::{AddressRequest, DockerNetworkId, EndpointId};
@@ -43,7 +43,7 @@ pub(crate) struct LatestAddresses(Mutex<BTreeMap<Cidr, PoolAddress>>);
 
 impl LatestAddresses {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Cidr, PoolAddress>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

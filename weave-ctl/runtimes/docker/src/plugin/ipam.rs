@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use weave_containers::DockerNetworkId;
 use weave_types::address::{Address, Cidr, CidrError, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
@@ -32,7 +32,7 @@ pub(crate) struct PromisedAddresses(Mutex<BTreeMap<IpAddr, Instant>>);
 
 impl PromisedAddresses {
     fn current(&self) -> MutexGuard<'_, BTreeMap<IpAddr, Instant>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|_, since| since.elapsed() < UNTIL_ENDPOINT);
         all
     }

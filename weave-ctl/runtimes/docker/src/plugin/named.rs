@@ -6,9 +6,9 @@
 //! Weave Net's drivers whose subnet is in the address pool for named networks.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use weave_api_types::Notice;
 use weave_containers::DockerNetworkId;
 use weave_docker_client::networks;
@@ -58,7 +58,7 @@ pub(crate) struct PendingNetworkChanges {
 
 impl PendingNetworkChanges {
     fn offers(&self) -> MutexGuard<'_, Vec<PoolOffer>> {
-        let mut offers = self.offers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut offers = self.offers.lock();
         offers.retain(|offer| offer.made.elapsed() < CREATION);
         offers
     }

@@ -4,10 +4,11 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use hyper::body::{Buf as _, Bytes};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 use weave_os::stream::Stream;
@@ -37,13 +38,9 @@ impl SharedStream {
         })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, SharedStreamState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Puts data back in front of the data to be read next.
     pub(super) fn unread(&self, bytes: Bytes) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         inner.ahead = if inner.ahead.is_empty() {
             bytes
         } else {
@@ -53,19 +50,19 @@ impl SharedStream {
 
     /// Signals `notify` after the next flush, when everything in hyper's buffers has been written.
     pub(super) fn when_flushed(&self, notify: Arc<Notify>) {
-        self.lock().flushed = Some(notify);
+        self.0.lock().flushed = Some(notify);
     }
 
     /// Waits until the other side has stopped sending and all its data was read. No other task may
     /// read meanwhile.
     pub(super) async fn wait_for_end(&self) {
-        std::future::poll_fn(|cx| self.lock().poll_ended(cx)).await;
+        std::future::poll_fn(|cx| self.0.lock().poll_ended(cx)).await;
     }
 
     /// Closes the sending direction.
     pub(super) async fn close_write(&self) {
         let done =
-            std::future::poll_fn(|cx| Pin::new(&mut self.lock().stream).poll_shutdown(cx)).await;
+            std::future::poll_fn(|cx| Pin::new(&mut self.0.lock().stream).poll_shutdown(cx)).await;
         if let Err(error) = done {
             tracing::debug!(%error, "half-closing a connection");
         }
@@ -99,7 +96,7 @@ impl AsyncRead for SharedStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         if !inner.ahead.is_empty() {
             let count = inner.ahead.len().min(buf.remaining());
             let taken = inner.ahead.split_to(count);
@@ -121,7 +118,7 @@ impl AsyncWrite for SharedStream {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.lock().stream).poll_write(cx, buf)
+        Pin::new(&mut self.0.lock().stream).poll_write(cx, buf)
     }
 
     fn poll_write_vectored(
@@ -129,15 +126,15 @@ impl AsyncWrite for SharedStream {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.lock().stream).poll_write_vectored(cx, bufs)
+        Pin::new(&mut self.0.lock().stream).poll_write_vectored(cx, bufs)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.lock().stream.is_write_vectored()
+        self.0.lock().stream.is_write_vectored()
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         ready!(Pin::new(&mut inner.stream).poll_flush(cx))?;
 
         if let Some(notify) = inner.flushed.take() {
@@ -148,7 +145,7 @@ impl AsyncWrite for SharedStream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.lock().stream).poll_shutdown(cx)
+        Pin::new(&mut self.0.lock().stream).poll_shutdown(cx)
     }
 }
 

@@ -12,7 +12,7 @@ use weave_types::network::NetworkName;
 
 use super::{AttachTransaction, InterfaceRequest, WantedAddress};
 use crate::control::AddressPreference;
-use crate::{Assigned, Endpoints, Error, Record, Runtime, check_network, locked};
+use crate::{Assigned, Endpoints, Error, Record, Runtime, check_network};
 
 impl AttachTransaction {
     /// Obtains the requested addresses and returns them. A new interface also gets the addresses of
@@ -163,7 +163,9 @@ impl AttachTransaction {
             Err(error) if error.is_temporary() || error.is_cancelled() => return Err(error),
             Err(_) if address.allocated => self.take(record, &WantedAddress::Any(subnet)).await?,
             Err(error) => {
-                locked(&self.lost).push(format!("cannot claim {}: {error}", address.cidr));
+                self.lost
+                    .lock()
+                    .push(format!("cannot claim {}: {error}", address.cidr));
                 return Ok(());
             }
         };
@@ -175,7 +177,9 @@ impl AttachTransaction {
     /// for.
     async fn replace(&self, record: &mut Record, outdated: IpNetwork) -> Result<(), Error> {
         let Some(name) = self.earlier_network(outdated) else {
-            locked(&self.lost).push(format!("{outdated} now belongs to a named network"));
+            self.lost
+                .lock()
+                .push(format!("{outdated} now belongs to a named network"));
             return Ok(());
         };
 
@@ -209,7 +213,7 @@ impl AttachTransaction {
             let node = &self.slot.state.control.node;
             let cidr = Cidr { addr, ..own };
             if addr != own.addr && node.take_free(cidr).await? {
-                locked(&self.second).push(addr);
+                self.second.lock().push(addr);
                 record.inherited.push(cidr.into());
                 record.assign(Assigned {
                     cidr: cidr.into(),
@@ -277,7 +281,7 @@ impl AttachTransaction {
                         record.runtime.lifetime(),
                     )
                     .await?;
-                locked(&self.unsaved).push(allocated.saved);
+                self.unsaved.lock().push(allocated.saved);
                 allocated.cidr.into()
             }
         };

@@ -1,8 +1,7 @@
 //! AES-256-GCM for one direction of one connection (wire.md 6.3). On processors with instructions
 //! for it, it is several times as fast as XSalsa20-Poly1305. Packets have the same layout.
 
-use std::sync::{PoisonError, RwLock};
-
+use parking_lot::RwLock;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use weave_mesh::crypto::SessionKey;
@@ -88,7 +87,7 @@ impl GcmCipher {
         let epoch = number >> EPOCH_SHIFT;
 
         let latest = &self.latest[(number >> 63) as usize];
-        if let Some((known, key)) = &*latest.read().unwrap_or_else(PoisonError::into_inner)
+        if let Some((known, key)) = &*latest.read()
             && *known == epoch
         {
             return apply(key, nonce);
@@ -97,7 +96,7 @@ impl GcmCipher {
         let key = with_wiped_stack(|| self.derive(epoch))?;
         let result = apply(&key, nonce)?;
 
-        let mut latest = latest.write().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = latest.write();
         if latest.as_ref().is_none_or(|(known, _)| *known < epoch) {
             *latest = Some((epoch, key));
         }

@@ -12,8 +12,7 @@ async fn held_frames_are_reported_and_leave_in_order_once_there_is_a_path() {
 
     let demands = Arc::new(Mutex::new(Vec::new()));
     let reported = Arc::clone(&demands);
-    a.engine
-        .on_demand(move |peer| reported.lock().unwrap().push(peer));
+    a.engine.on_demand(move |peer| reported.lock().push(peer));
     let mut waiting = tables(&[&a, &b], &[], &[(&a, &[(&b, 1)])]);
     waiting.on_demand.insert(b.name);
     a.engine.set_tables(waiting);
@@ -37,7 +36,7 @@ async fn held_frames_are_reported_and_leave_in_order_once_there_is_a_path() {
         host.engine.counters().held >= COUNT.into()
     })
     .await;
-    assert_eq!(demands.lock().unwrap().first(), Some(&b.name));
+    assert_eq!(demands.lock().first(), Some(&b.name));
 
     a.engine
         .set_tables(tables(&[&a, &b], &[(&b, 1)], &[(&a, &[(&b, 1)])]));

@@ -17,10 +17,8 @@ impl SleeveHost {
 
     async fn wait_probe(&self, id: SessionId, route: SleeveRoute) {
         let event = (id, PathEvent::Probe(Probe::default(), route));
-        self.wait_for("a probe", |host| {
-            host.events.lock().unwrap().contains(&event)
-        })
-        .await;
+        self.wait_for("a probe", |host| host.events.lock().contains(&event))
+            .await;
     }
 
     fn set_relays(&self, relays: &[(&Self, u64)]) {
@@ -96,7 +94,7 @@ async fn a_probe_is_as_long_as_a_frame_and_passes_the_socket_for_nat_t() {
         let mtu = 1500 - headers.mtu_overhead();
         a.probe(id, SleeveRoute::Udp(far), padded(mtu)).await;
         b.wait_probe(id, SleeveRoute::Udp(near)).await;
-        assert!(a.events.lock().unwrap().is_empty());
+        assert!(a.events.lock().is_empty());
 
         a.probe(id, SleeveRoute::Udp(far), padded(mtu + 1)).await;
         a.wait_event(1, PathEvent::TooBig { path_mtu: 1500 }).await;

@@ -3,13 +3,13 @@
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 
 use axum::body::Body;
 use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
 use weave_containers::{DockerNetworkId, EndpointId};
 use weave_process::problems;
 use weave_types::address::{Address, Cidr};
@@ -26,11 +26,11 @@ struct RecordingBackend(Arc<Mutex<Vec<String>>>);
 
 impl RecordingBackend {
     fn record(&self, call: String) {
-        self.0.lock().unwrap().push(call);
+        self.0.lock().push(call);
     }
 
     fn calls(&self) -> Vec<String> {
-        std::mem::take(&mut self.0.lock().unwrap())
+        std::mem::take(&mut self.0.lock())
     }
 }
 
