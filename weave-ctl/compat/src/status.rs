@@ -7,14 +7,13 @@ mod connections;
 mod services;
 mod views;
 
-use std::fmt::Write as _;
-
 use weave_api_types::fastdp::drops;
 use weave_api_types::password::PasswordChange;
 use weave_api_types::{
     Connection, Dns, DnsEntry, FastDatapath, Ipam, Repairs, Report, Router, Sleeve, State,
     VersionCheck,
 };
+use weave_types::text::Append as _;
 use weave_types::units;
 
 /// Column widths of a page.
@@ -61,7 +60,7 @@ fn targets(router: &Router, layout: PageLayout) -> String {
 }
 
 pub(crate) fn line(out: &mut String, label: &str, value: &str) {
-    let _ = writeln!(out, "{label:>15}: {value}");
+    writeln!(out, "{label:>15}: {value}");
 }
 
 /// Starts a new section of the summary, with a blank line and a `Service:` heading.
@@ -468,7 +467,7 @@ fn peers(report: &Report, layout: PageLayout) -> String {
     let addresses = width(21, layout, links.iter().map(|c| c.address.as_str()));
 
     for peer in &report.router.peers {
-        let _ = writeln!(out, "{}({})", peer.name, peer.nick_name);
+        writeln!(out, "{}({})", peer.name, peer.nick_name);
         for c in &peer.connections {
             let other = format!("{}({})", c.name, c.nick_name);
             let state = if c.established {
@@ -478,7 +477,7 @@ fn peers(report: &Report, layout: PageLayout) -> String {
             };
             let arrow = arrow(c.outbound);
             let address = &c.address;
-            let _ = writeln!(
+            writeln!(
                 out,
                 "   {arrow} {address:<addresses$} {other:<widest$} {state}"
             );
@@ -503,7 +502,7 @@ fn dns(dns: &Dns, router: &Router, layout: PageLayout) -> String {
     for entry in live {
         let name = bare_name(entry, &suffix);
         let id: String = entry.container_id.chars().take(12).collect();
-        let _ = writeln!(
+        writeln!(
             out,
             "{name:<12} {:<15} {id:>12} {}",
             entry.address, entry.origin
@@ -614,7 +613,7 @@ fn ipam(ipam: &Ipam, ours: &str, layout: PageLayout) -> String {
         let owner = owner_label(&conflict.peer, &conflict.nickname);
         let text = &conflict.text;
         let remedy = &conflict.remedy;
-        let _ = writeln!(out, "{owner:<widest$} conflict: {text} - {remedy}");
+        writeln!(out, "{owner:<widest$} conflict: {text} - {remedy}");
     }
 
     for lost in &ipam.lost {
@@ -626,7 +625,7 @@ fn ipam(ipam: &Ipam, ours: &str, layout: PageLayout) -> String {
         } else {
             format!("which {ident} here uses as well - detach and attach {ident}")
         };
-        let _ = writeln!(out, "{owner:<widest$} has {address}, {consequence}");
+        writeln!(out, "{owner:<widest$} has {address}, {consequence}");
     }
 
     out

@@ -17,6 +17,7 @@ use weave_host_net::bridge::is_port;
 use weave_membership::roster::{Credentials, HostRole};
 use weave_netlink::Netlink;
 use weave_operations::container;
+use weave_types::text::Append as _;
 
 use crate::launch::saved;
 use crate::{Env, Failure, Outcome, note, stop};
@@ -62,7 +63,7 @@ pub(super) async fn confirm(env: &Env) -> Outcome {
         "This will be lost:\n  - {}",
         losses.join("\n  - ")
     ));
-    let _ = write!(io::stderr(), "Reset this host? [y/N] ");
+    write!(io::stderr(), "Reset this host? [y/N] ");
 
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).map_err(Failure::error)?;

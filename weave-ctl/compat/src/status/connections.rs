@@ -1,8 +1,7 @@
 //! The page `status connections`.
 
-use std::fmt::Write as _;
-
 use weave_api_types::{Connection, Report, Transport};
+use weave_types::text::Append as _;
 use weave_types::units;
 
 use super::{PageLayout, StatusPage, arrow, dns, ipam, peers, summary, targets, width};
@@ -107,7 +106,7 @@ fn connections_aligned(report: &Report) -> String {
         let info = &c.info;
         let last = last.join(", ");
         let row = format!("{arrow} {address:<addresses$} {state:<11} {info:<infos$} {last}");
-        let _ = writeln!(out, "{}", row.trim_end());
+        writeln!(out, "{}", row.trim_end());
     }
 
     for peer in &report.router.indirect_peers {
@@ -158,7 +157,7 @@ pub(super) fn connections(report: &Report) -> String {
         let reason: String = reasons(c).map(|reason| format!(" {reason}")).collect();
         let address = &c.address;
         let info = &c.info;
-        let _ = writeln!(
+        writeln!(
             out,
             "{arrow} {address:<21} {state:<11} {info} {attrs}{reason}"
         );

@@ -7,11 +7,11 @@
 //! host can.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::ops::Range;
 
 use weave_common::policy::mark::{DENIED, MarkText, TRUSTED};
+use weave_types::text::Append as _;
 
 use crate::Direction;
 use crate::block::AddressBlock;
@@ -80,7 +80,7 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
             Direction::Egress => "ct original".to_owned(),
             Direction::Ingress => format!("meta priority != {denied} ct status snat ct reply"),
         };
-        let _ = writeln!(
+        writeln!(
             select_rules,
             "{condition}{container} {ip} saddr vmap {{ {} }}",
             jumps.join(", ")
@@ -162,10 +162,10 @@ fn write_rule_set(text: &mut String, set: &RuleSet<'_>, number: usize) {
 
             let mut rules = String::new();
             if at == 0 && set.direction == Direction::Ingress {
-                let _ = writeln!(rules, "meta priority set {}", MarkText(TRUSTED));
+                writeln!(rules, "meta priority set {}", MarkText(TRUSTED));
             }
             if at == first && count + 1 < set.readings.len() {
-                let _ = writeln!(rules, "jump rules{number}_{end}");
+                writeln!(rules, "jump rules{number}_{end}");
             }
 
             for placed in *tier {
@@ -175,7 +175,7 @@ fn write_rule_set(text: &mut String, set: &RuleSet<'_>, number: usize) {
                 };
                 let mut write = |is_wanted: &dyn Fn(&RemoteEnd<'_>) -> bool, action: &str| {
                     for condition in conditions(set, placed, is_wanted) {
-                        let _ = writeln!(rules, "{condition}{action}");
+                        writeln!(rules, "{condition}{action}");
                     }
                 };
                 match placed.rule.action {

@@ -9,10 +9,10 @@
 //! started. Until then, the denials apply to all ports of the server's host.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
+use weave_types::text::Append as _;
 
 use crate::Direction;
 use crate::block::AddressBlock;
@@ -190,7 +190,7 @@ pub fn chain_for_other_hosts(world: &World) -> Option<String> {
                     expression.insert_str(0, "ct state new ");
                 } else {
                     expression += " . th dport";
-                    let _ = write!(element, " . {}", port.number);
+                    write!(element, " . {}", port.number);
                 }
                 closed.entry(expression).or_default().push(element);
             }
@@ -203,7 +203,7 @@ pub fn chain_for_other_hosts(world: &World) -> Option<String> {
 
     let mut drop_closed = String::new();
     for (expression, elements) in closed {
-        let _ = writeln!(
+        writeln!(
             drop_closed,
             "{expression} {{ {} }} counter drop",
             elements.join(", ")
@@ -269,14 +269,14 @@ pub fn chains(world: &World, checked: CheckedInterfaces<'_>) -> Option<String> {
             .entry(chain_of(world.port_of(*server).unwrap_or_default()))
             .or_default();
         if !frontend.ip().is_unspecified() {
-            let _ = write!(
+            write!(
                 jumps,
                 "{} daddr {} ",
                 family(frontend.ip().into()),
                 frontend.ip()
             );
         }
-        let _ = writeln!(
+        writeln!(
             jumps,
             "meta l4proto {} th dport {} jump published{number}",
             target.protocol,
@@ -292,7 +292,7 @@ pub fn chains(world: &World, checked: CheckedInterfaces<'_>) -> Option<String> {
     let mut jumps = String::new();
     for (name, body) in servers {
         text += &server_chain(&name, &body);
-        let _ = writeln!(jumps, "jump {name}");
+        writeln!(jumps, "jump {name}");
     }
 
     text += &input_chain(&jumps);
@@ -383,7 +383,7 @@ fn source_rules<'a>(sources: impl Iterator<Item = &'a IpAddr>, rest: &str) -> St
 
     for (family, addresses) in [("ip", ipv4), ("ip6", ipv6)] {
         if !addresses.is_empty() {
-            let _ = writeln!(
+            writeln!(
                 rules,
                 "{family} saddr {{ {} }} {rest}",
                 join(addresses, ", ")
@@ -447,7 +447,7 @@ fn client_rules(world: &World, server: IpAddr, port: Port, is_ipv4: bool) -> Opt
     let mut rules = String::new();
     for (addresses, is_denied) in verdicts {
         let action = if is_denied { "counter drop" } else { "return" };
-        let _ = writeln!(rules, "{} saddr {{ {addresses} }} {action}", family(all));
+        writeln!(rules, "{} saddr {{ {addresses} }} {action}", family(all));
     }
     Some(rules)
 }

@@ -5,10 +5,10 @@
 //! connection on to the later tiers, and its last rule denies everything else. The label can
 //! therefore restrict a container, but never grant it anything.
 
-use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use weave_common::policy::{ICMP, ICMPV6, UDP};
+use weave_types::text::Append as _;
 
 use crate::block::AddressBlock;
 use crate::document::{
@@ -121,7 +121,7 @@ pub fn rate_chain(world: &World) -> Option<String> {
             .is_some_and(|workload| workload.egress.is_some());
         let sources = join(port.addresses.iter().filter(|own| own.is_ipv4()), ", ");
         if is_sandbox && !sources.is_empty() {
-            let _ = writeln!(
+            writeln!(
                 rules,
                 "udp dport 53 ip saddr {{ {sources} }} {DNS_LIMIT} drop"
             );

@@ -26,6 +26,7 @@ use weave_mesh::crypto::Password;
 use weave_mesh::handshake::Dialect;
 use weave_mesh::targets::DialEffort;
 use weave_node::{ConnectionCommand, HandshakeConfig, NodeHandshake, NodeInput, NodeReport};
+use weave_os::channel::QueueOrDiscard as _;
 use weave_transport::udp::{Endpoint, IncomingUdpStream};
 use weave_transport::{
     ByteStream, EstablishedConnection, HandshakeFailure, HandshakeOutcome, Reader, Reservation,
@@ -338,7 +339,7 @@ impl Connections {
 impl ConnectionContext {
     /// Queues an event, waiting while the queue is full. Does nothing after the loop has ended.
     async fn send(&self, event: impl Into<ConnectionTaskEvent>) {
-        let _ = self.events.send(event.into()).await;
+        self.events.send_or_discard(event.into()).await;
     }
 
     /// Reports that a connection has failed.

@@ -24,6 +24,7 @@ use weave_mesh::crypto::Password;
 use weave_node::NodeInput;
 use weave_node::policy::PolicyInput;
 use weave_node_handle::NodeHandle;
+use weave_os::channel::SendOrDiscard as _;
 use weave_policy::kubernetes::ClusterUpdate;
 use weave_reconciler::HostHandle;
 
@@ -63,7 +64,7 @@ pub(super) async fn run(parts: KubeTaskContext) {
 
     let bridge = async {
         let addresses = expose_bridge(&settings, &endpoints, &host, &readiness).await;
-        let _ = set_ready.send(addresses);
+        set_ready.send_or_discard(addresses);
 
         let takeover = weave_net::NpcTakeover {
             node: &node,

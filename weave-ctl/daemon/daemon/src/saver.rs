@@ -6,6 +6,7 @@ use std::sync::{Arc, mpsc};
 use anyhow::Context;
 use tokio::sync::mpsc as async_mpsc;
 use weave_node::{KNOWN_PEERS_KEY, Save, SaveFailure};
+use weave_os::channel::SendOrDiscard as _;
 use weave_store::Store;
 
 use crate::saved_password::SavedPassword;
@@ -94,7 +95,7 @@ impl Saver {
 
     /// Starts a save. If the thread has ended, [`Self::saved`] says so.
     pub(crate) fn save(&self, save: Save) {
-        let _ = self.saves.send(save);
+        self.saves.send_or_discard(save);
     }
 
     /// Waits for the result of the oldest save. Cancel-safe.

@@ -30,6 +30,7 @@ use weave_firewall::service::{ListenSpec, Service, ServiceTarget};
 use weave_netlink::NetError;
 use weave_node::RequestError;
 use weave_node_handle::NodeHandle;
+use weave_os::channel::QueueOrDiscard as _;
 use weave_policy::explain::ForwardedConnection;
 use weave_reconciler::HostHandle;
 use weave_store::Store;
@@ -107,7 +108,7 @@ impl Services {
     /// If the change is invalid, cannot be applied or saved, or the daemon is stopping.
     pub async fn change(&self, change: ServiceChange) -> Result<(), RequestError> {
         let (answer, result) = oneshot::channel();
-        let _ = self.changes.send((change, answer)).await;
+        self.changes.send_or_discard((change, answer)).await;
         result.await.unwrap_or(Err(RequestError::Stopping))
     }
 

@@ -213,7 +213,7 @@ impl Upstream {
                 cache.lock().put(key.clone(), answer, this.now());
             }
             this.in_progress.lock().remove(&key);
-            let _ = sender.send(Some(reply));
+            sender.send_replace(Some(reply));
             drop(slot);
         });
         (result, None)

@@ -290,7 +290,7 @@ pub async fn serve(listener: Listener, router: Router, stop: impl Future<Output 
     }
 
     drop(listener);
-    let _ = stopping.send(());
+    stopping.send_replace(());
     let all_ended = async { while connections.join_next().await.is_some() {} };
     let _ = tokio::time::timeout(GRACE, all_ended).await;
 }

@@ -14,6 +14,8 @@ use weave_names::clock::ZoneClock;
 use weave_names::zone::SharedZone;
 use weave_node::names::ZoneUpdate;
 use weave_node::{NodeInput, NodeRequest, Reply, RequestError, RequestId};
+use weave_os::channel::QueueOrDiscard as _;
+use weave_os::channel::SendOrDiscard as _;
 use weave_types::address::Range;
 use weave_types::name::PeerName;
 use weave_types::network::Networks;
@@ -157,7 +159,7 @@ impl NodeInbox {
     /// Sends the result of a request to its client, if the client is still waiting.
     pub fn answer(&mut self, id: RequestId, result: Result<Reply, RequestError>) {
         if let Some(answer) = self.waiting.remove(&id) {
-            let _ = answer.send(result);
+            answer.send_or_discard(result);
         }
     }
 }
@@ -221,7 +223,7 @@ impl NodeHandle {
 
     /// Queues an input, waiting while the queue is full. Does nothing after the loop has ended.
     pub async fn tell(&self, input: NodeInput) {
-        let _ = self.queue.send((input, None)).await;
+        self.queue.send_or_discard((input, None)).await;
     }
 
     /// Queues an input, or drops it if the queue is full. Use this for events that will be

@@ -4,7 +4,6 @@
 //! that Docker has written (`edit` and `HostsFileLines`). `StaticHost` is an entry that the user
 //! has added with `--add-host`.
 
-use std::fmt::Write as _;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::net::IpAddr;
@@ -12,6 +11,7 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use weave_process::problems::ContainerFeature;
+use weave_types::text::Append as _;
 
 use crate::container_file;
 
@@ -79,12 +79,12 @@ pub fn text(
         _ => hostname.to_owned(),
     };
     for address in addresses {
-        let _ = writeln!(text, "{:<15} {names}", address.to_string());
+        writeln!(text, "{:<15} {names}", address.to_string());
     }
 
     text.push_str("\n# static names added with --add-host\n");
     for host in hosts {
-        let _ = writeln!(text, "{:<15}  {}", host.address.to_string(), host.name);
+        writeln!(text, "{:<15}  {}", host.address.to_string(), host.name);
     }
 
     text.push_str(LOCALHOST);

@@ -5,12 +5,12 @@
 //! resolver moves on to the next nameserver. Added lines are marked and replaced lines become
 //! comments, so that the change can be undone.
 
-use std::fmt::Write as _;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
 use weave_types::EMBEDDED_DNS;
+use weave_types::text::Append as _;
 
 use crate::container_file;
 
@@ -108,7 +108,7 @@ fn with_weave_dns(text: &str, server: Ipv4Addr, domain: &str) -> String {
     let mut search = format!("search {}", domain.trim_end_matches('.'));
     for other in existing.unwrap_or_default().split_whitespace() {
         if !is_same_domain(other, domain) {
-            let _ = write!(search, " {other}");
+            write!(search, " {other}");
         }
     }
 
@@ -117,7 +117,7 @@ fn with_weave_dns(text: &str, server: Ipv4Addr, domain: &str) -> String {
         let ours = value(line, &["nameserver"]).is_some_and(|t| t.trim() == server.to_string());
         let replaced = ours || value(line, &searches).is_some();
         let mark = if replaced { REPLACED } else { "" };
-        let _ = writeln!(new, "{mark}{line}");
+        writeln!(new, "{mark}{line}");
     }
 
     new

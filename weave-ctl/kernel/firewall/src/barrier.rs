@@ -13,8 +13,6 @@
 //!
 //! The filter is classic BPF, so it also works where the system call `bpf` is forbidden.
 
-use std::fmt::Write as _;
-
 use libc::{BPF_RET, SKF_AD_MARK, SKF_AD_OFF, SKF_AD_PROTOCOL, SKF_AD_VLAN_TAG};
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use weave_common::DECRYPTED_MARK;
@@ -26,6 +24,7 @@ use weave_netlink::classic_bpf::{
 use weave_netlink::filter::ingress_filter;
 use weave_netlink::{NetError, Netlink, TcDirection};
 use weave_types::address::IpNetwork;
+use weave_types::text::Append as _;
 
 use crate::expose::ExposedAddress;
 use crate::gateway::{self, GatewayBridges, Use};
@@ -145,12 +144,12 @@ fn marking_chains(
     for (network, verdict) in sources(bridges, exposed) {
         let ip = nft::family(network.is_ipv6());
         if verdict == BarrierVerdict::Pass {
-            let _ = writeln!(select_sources, "{ip} saddr {network} return");
+            writeln!(select_sources, "{ip} saddr {network} return");
         } else if exposed
             .iter()
             .any(|address| address.cidr.is_ipv6() == network.is_ipv6())
         {
-            let _ = writeln!(select_sources, "{ip} saddr {network} goto vouch");
+            writeln!(select_sources, "{ip} saddr {network} goto vouch");
         }
     }
 

@@ -11,7 +11,6 @@
 //! another firewall table drops: see [`crate`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 use weave_common::policy::mark::{
@@ -21,6 +20,7 @@ use weave_host_net::device_names::GWBRIDGE;
 use weave_host_net::{ipv6, named_bridge};
 use weave_netlink::{NetError, Netns};
 use weave_types::address::IpNetwork;
+use weave_types::text::Append as _;
 
 use crate::barrier;
 use crate::expose::{ExposedAddress, NamedSubnet};
@@ -311,7 +311,7 @@ impl GatewayTable<'_> {
         let mut records = String::new();
         for address in self.exposed {
             for purpose in &address.uses {
-                let _ = writeln!(records, "return {}", comment(address.cidr, *purpose));
+                writeln!(records, "return {}", comment(address.cidr, *purpose));
             }
         }
 
@@ -639,7 +639,7 @@ impl GatewayTable<'_> {
         let mut rules = String::new();
         for range in self.bridges.overlay_sources(&self.named) {
             if nft::family(range.is_ipv6()) == ip {
-                let _ = writeln!(rules, "{ip} saddr {range} drop");
+                writeln!(rules, "{ip} saddr {range} drop");
             }
         }
         rules
@@ -652,9 +652,9 @@ impl GatewayTable<'_> {
         let mut rules = String::new();
         for NamedSubnet { subnet, internal } in &self.named {
             if !internal {
-                let _ = writeln!(rules, "{ip} daddr {subnet} ct status dnat return");
+                writeln!(rules, "{ip} daddr {subnet} ct status dnat return");
             }
-            let _ = writeln!(rules, "{ip} daddr {subnet} drop");
+            writeln!(rules, "{ip} daddr {subnet} drop");
         }
         rules
     }
@@ -682,7 +682,7 @@ impl GatewayTable<'_> {
 
         // As in Weave Net, drop even translated connections from Docker's default bridge.
         if !docker.is_empty() && docker != weave {
-            let _ = writeln!(rules, r#"iifname "{docker}" oifname "{weave}" drop"#);
+            writeln!(rules, r#"iifname "{docker}" oifname "{weave}" drop"#);
         }
         rules
     }

@@ -6,10 +6,10 @@
 //! [`IptablesChains`] remembers what it has installed in each `FilterTable`, so that it can tell
 //! a repair from a first installation.
 
-use std::fmt::Write as _;
 use std::path::Path;
 
 use weave_netlink::{NetError, Netns};
+use weave_types::text::Append as _;
 
 use crate::gateway::Use;
 use crate::{AcceptedTraffic, nft, weave_net_rules};
@@ -308,7 +308,7 @@ impl FilterTable {
 
         let mut text = String::new();
         for chain in jumps.iter().map(|jump| jump.to) {
-            let _ = writeln!(text, ":{chain} - [0:0]");
+            writeln!(text, ":{chain} - [0:0]");
 
             let services = traffic.services.iter();
             for (address, protocol) in
@@ -339,7 +339,7 @@ impl FilterTable {
             text += &accept(chain, &format!("-i {weave} -o {weave}"));
             // Don't accept traffic from Docker's bridges (`br-+`). Some of its networks are
             // internal, so Docker's own rules must decide what may leave them.
-            let _ = writeln!(
+            writeln!(
                 text,
                 ":{EXPOSE} - [0:0]\n-A {chain} ! -i br-+ -o {weave} -j {EXPOSE}"
             );
@@ -362,7 +362,7 @@ impl FilterTable {
                     Use::Expose => "",
                     _ => " -m conntrack --ctstate DNAT",
                 };
-                let _ = writeln!(text, "-A {EXPOSE} -d {}{only} -j ACCEPT", subnet.network);
+                writeln!(text, "-A {EXPOSE} -d {}{only} -j ACCEPT", subnet.network);
             }
         }
 
@@ -493,7 +493,7 @@ pub(super) fn removal_script(
             .iter()
             .any(|chain| rule.ends_with(&format!(" -j {chain}")));
         if is_jump || others.contains(&rule) {
-            let _ = writeln!(text, "-D {rule}");
+            writeln!(text, "-D {rule}");
         }
     }
 

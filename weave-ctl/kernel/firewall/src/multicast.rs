@@ -4,11 +4,10 @@
 //! The rules are in one nftables table per interface, `weave-IFNAME`, which is replaced in one
 //! transaction. Without the program `nft` multicast is not filtered.
 
-use std::fmt::Write as _;
-
 use tracing::debug;
 use weave_netlink::Netns;
 use weave_types::address::IpNetwork;
+use weave_types::text::Append as _;
 
 use crate::expose::network_of;
 use crate::nft;
@@ -92,13 +91,13 @@ fn family_rules(ifname: &str, addresses: &[IpNetwork], family: &str, multicast: 
         if subnets.is_empty() {
             return rules;
         }
-        let _ = writeln!(rules, "{is_multicast} {ESSENTIAL} accept");
+        writeln!(rules, "{is_multicast} {ESSENTIAL} accept");
     }
 
     for subnet in subnets {
-        let _ = writeln!(rules, "{is_multicast} {family} saddr {subnet} accept");
+        writeln!(rules, "{is_multicast} {family} saddr {subnet} accept");
     }
-    let _ = writeln!(rules, "{is_multicast} drop");
+    writeln!(rules, "{is_multicast} drop");
 
     rules
 }

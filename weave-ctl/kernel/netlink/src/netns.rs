@@ -16,6 +16,7 @@ use std::thread;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::sched::{CloneFlags, setns};
 use tokio::sync::oneshot;
+use weave_os::channel::SendOrDiscard as _;
 
 use crate::NetError;
 
@@ -193,8 +194,7 @@ impl Netns {
                     _ => setns(file.as_fd(), CloneFlags::CLONE_NEWNET),
                 };
                 let value = entered.map(|()| work());
-                // Sending fails only if the caller was cancelled and no longer needs the result.
-                let _ = done.send(value);
+                done.send_or_discard(value);
             })
             .map_err(|e| NetError::kernel("start a thread for a network namespace", e))?;
 

@@ -5,6 +5,32 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::{fs, io};
 
+/// Tells a missing file from a failure to access it.
+///
+/// ```
+/// use weave_os::file::IfFound as _;
+///
+/// assert_eq!(std::fs::read("/no/such/file").if_found()?, None);
+/// assert!(std::fs::read("/").if_found().is_err());
+/// # Ok::<(), std::io::Error>(())
+/// ```
+pub trait IfFound<T> {
+    /// Turns "not found" into `None`.
+    ///
+    /// # Errors
+    /// Every other error.
+    fn if_found(self) -> io::Result<Option<T>>;
+}
+
+impl<T> IfFound<T> for io::Result<T> {
+    fn if_found(self) -> io::Result<Option<T>> {
+        match self {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            other => other.map(Some),
+        }
+    }
+}
+
 /// Reads and parses a JSON file. Returns `None` if the file is missing, unreadable or invalid.
 #[must_use]
 pub fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
@@ -16,11 +42,10 @@ pub fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
 /// # Errors
 /// If the file cannot be read, or cannot be parsed.
 pub fn read_json_if_present<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    match fs::read(path) {
-        Ok(content) => Ok(Some(serde_json::from_slice(&content)?)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
+    let content = fs::read(path).if_found()?;
+    Ok(content
+        .map(|json| serde_json::from_slice(&json))
+        .transpose()?)
 }
 
 /// Replaces a file, so that readers see either the old or the new content. The content is first
@@ -73,7 +98,7 @@ pub fn replace_durably(path: &Path, content: &[u8], mode: u32) -> io::Result<()>
     // No file of anybody else has this name.
     let new = path.with_added_extension("weave-new");
     // Don't reuse a leftover file, which may have wider permissions.
-    let _ = fs::remove_file(&new);
+    fs::remove_file(&new).if_found()?;
 
     let mut file = fs::File::options()
         .write(true)

@@ -4,6 +4,7 @@
 //! [`file`](mod@file) replaces state files atomically, [`trusted_path`] checks who can change a
 //! file, and [`unix_socket`] creates sockets that are never open to the wrong users.
 
+pub mod channel;
 pub mod descriptors;
 pub mod file;
 pub mod file_lease;

@@ -3,11 +3,11 @@
 //! `load` checks that only root can change the file, and parses it into a `Layer`. `template`
 //! generates an example file that documents every option.
 
-use std::fmt::Write as _;
 use std::path::Path;
 
 use serde_json::Value;
 use toml::de::{DeTable, DeValue};
+use weave_types::text::Append as _;
 
 use crate::{ConfigProblem, Error, Layer, OptionOrigin, schema};
 
@@ -114,7 +114,7 @@ pub fn template() -> String {
     for (key, arg) in schema::options() {
         if heading != arg.get_help_heading() {
             heading = arg.get_help_heading();
-            let _ = write!(
+            write!(
                 text,
                 "\n{:#<WIDTH$}\n",
                 format!("#### {} ", heading.unwrap_or_default())
@@ -127,7 +127,7 @@ pub fn template() -> String {
             Some(default) => default.clone(),
         };
         let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
-        let _ = write!(text, "\n{}#{key} = {value}\n", comment(&help));
+        write!(text, "\n{}#{key} = {value}\n", comment(&help));
     }
 
     text
@@ -139,10 +139,10 @@ fn comment(text: &str) -> String {
 
     for word in text.split_whitespace() {
         if line.len() + 1 + word.len() > WIDTH {
-            let _ = writeln!(lines, "{line}");
+            writeln!(lines, "{line}");
             line.truncate("##".len());
         }
-        let _ = write!(line, " {word}");
+        write!(line, " {word}");
     }
 
     format!("{lines}{line}\n")

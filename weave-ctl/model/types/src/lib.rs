@@ -20,6 +20,7 @@ pub mod routes;
 pub mod socket_address;
 pub mod sources;
 pub mod table;
+pub mod text;
 pub mod trusted;
 pub mod units;
 pub mod usable;

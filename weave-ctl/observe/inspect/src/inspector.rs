@@ -30,6 +30,8 @@ use weave_dns_server::server::DnsServerHandle as Dns;
 use weave_node::unicast::MAX_MESSAGE;
 use weave_node::{NodeInput, ReportDetail, RequestError};
 use weave_node_handle::NodeHandle;
+use weave_os::channel::QueueOrDiscard as _;
+use weave_os::channel::SendOrDiscard as _;
 use weave_paths::PathInput;
 use weave_policy::explain::ForwardedConnection;
 use weave_policy::world::World;
@@ -304,7 +306,7 @@ impl Inspector {
                 Ok(InspectorMessage::Answer(number, value)) => {
                     let mut waiting = self.0.waiting.lock();
                     if let Some(requester) = waiting.remove(&(from, number)) {
-                        let _ = requester.send(value);
+                        requester.send_or_discard(value);
                     }
                 }
                 Ok(InspectorMessage::Question(number, request))
@@ -524,7 +526,7 @@ impl Inspector {
 
         let (answer, completed) = oneshot::channel();
         let query = RecorderQuery::Aggregates(wanted, Box::new(host), answer);
-        let _ = self.0.recorder.send(query).await;
+        self.0.recorder.send_or_discard(query).await;
         completed.await.map_err(|_| RequestError::Stopping)
     }
 

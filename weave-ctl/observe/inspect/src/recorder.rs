@@ -22,6 +22,7 @@ use weave_common::host_ip;
 use weave_dns_server::lookups::{RecentLookups, UnreportedQueries};
 use weave_dns_server::server::PORT;
 use weave_node::policy::PolicyView;
+use weave_os::channel::SendOrDiscard as _;
 use weave_overlay::aggregates::AggregateMaps;
 use weave_policy::domains::NameResolution;
 use weave_policy::explain::ForwardedConnection;
@@ -151,7 +152,7 @@ impl<'a> Recorder<'a> {
             while let Ok(Some(query)) = timeout_at(until, queries.recv()).await {
                 if let RecorderQuery::Aggregates(_, mut host, answer) = query {
                     host.gaps.push(format!("nothing is counted: {error:#}"));
-                    let _ = answer.send(*host);
+                    answer.send_or_discard(*host);
                 }
             }
             sleep_until(until).await;
@@ -212,7 +213,7 @@ impl<'a> Recorder<'a> {
                 host.aggregates = aggregates;
                 host.watched_seconds = Some(seconds.min(now));
                 host.gaps.extend(lost);
-                let _ = answer.send(*host);
+                answer.send_or_discard(*host);
             }
         }
     }

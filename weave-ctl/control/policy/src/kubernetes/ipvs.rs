@@ -6,8 +6,9 @@
 //! chains here cover what those programs cannot see: packets that never leave, and packets that
 //! arrive from outside with the address of a pod.
 
-use std::fmt::Write as _;
 use std::net::IpAddr;
+
+use weave_types::text::Append as _;
 
 use super::node_ports::NODE_PORT_RANGE;
 use crate::Direction;
@@ -85,7 +86,7 @@ fn select_exempt(world: &World, chain: &str) -> String {
     for address in &world.host {
         if world.exempt.get(address) != Some(&EgressExemption::VirtualServer) {
             let ip = family((*address).into());
-            let _ = writeln!(
+            writeln!(
                 skip_other_addresses,
                 "ct original {ip} daddr {address} return"
             );
@@ -110,7 +111,7 @@ fn forged_sources(world: &World) -> String {
     let mut rules = String::new();
     for subnet in &world.subnets {
         let ip = family(subnet.ip().into());
-        let _ = writeln!(rules, "{ip} saddr {subnet} counter drop");
+        writeln!(rules, "{ip} saddr {subnet} counter drop");
     }
 
     rules
@@ -134,12 +135,12 @@ fn host_backends(world: &World) -> String {
             let allowed = allowed_backends(world, workload, pod);
             if !allowed.is_empty() {
                 let allowed = join(allowed, ", ");
-                let _ = writeln!(
+                writeln!(
                     rules,
                     "{ip} saddr {pod} {ip} daddr . meta l4proto . th dport {{ {allowed} }} return"
                 );
             }
-            let _ = writeln!(rules, "{ip} saddr {pod} counter drop");
+            writeln!(rules, "{ip} saddr {pod} counter drop");
         }
     }
 

@@ -6,9 +6,10 @@
 //! and all backends of the port. `DenialEvaluator` works out which ports to block.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
+
+use weave_types::text::Append as _;
 
 use super::directory::NodePort;
 use super::ipvs;
@@ -170,7 +171,7 @@ impl<'a> DenialEvaluator<'a> {
 
         let mut text = String::new();
         for ((verdict, key), elements) in sets {
-            let _ = writeln!(
+            writeln!(
                 text,
                 "{key}meta l4proto . th dport {{ {} }} {verdict}",
                 join(elements, ", ")
@@ -178,7 +179,7 @@ impl<'a> DenialEvaluator<'a> {
         }
 
         let (first, last) = NODE_PORT_RANGE.into_inner();
-        let _ = writeln!(
+        writeln!(
             text,
             "meta l4proto {{ tcp, udp, sctp }} th dport {first}-{last} goto denied"
         );
@@ -221,7 +222,7 @@ fn own_node(pods: &[IpAddr], bridge: &str) -> String {
     for pod in pods {
         let ip = family((*pod).into());
         // Clear kube-proxy's mark too, or the outer tunnel packet would be masqueraded.
-        let _ = writeln!(
+        writeln!(
             keep_sources,
             "{ip} saddr {pod} {ip} daddr != {pod} meta mark set 0 snat {ip} to {pod}"
         );
@@ -261,7 +262,7 @@ fn other_nodes(world: &World, pods: &[IpAddr]) -> String {
         if !nodes.is_empty() {
             let clients = join(clients, ", ");
             text += &pods_chain(number, &rules);
-            let _ = writeln!(
+            writeln!(
                 jumps,
                 "{ip} saddr {{ {clients} }} {ip} daddr {{ {nodes} }} goto pods{number}"
             );

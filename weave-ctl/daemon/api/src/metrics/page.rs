@@ -4,7 +4,9 @@
 //! family without `_total`. They could not reproduce Weave Net's line `# TYPE
 //! weave_connection_terminations_total`.
 
-use std::fmt::{Display, Write as _};
+use std::fmt::Display;
+
+use weave_types::text::Append as _;
 
 /// Text in the Prometheus format.
 #[derive(Default)]
@@ -15,7 +17,7 @@ pub(crate) struct MetricsPage {
 impl MetricsPage {
     /// Starts a family of metrics. Its samples must follow.
     pub(crate) fn family(&mut self, name: &str, help: &str, kind: &str) {
-        let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
+        write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
     }
 
     /// Adds a sample to the latest family.
@@ -27,11 +29,11 @@ impl MetricsPage {
                 .replace('"', r#"\""#)
                 .replace('\n', r"\n");
             let open = if i == 0 { '{' } else { ',' };
-            let _ = write!(self.text, "{open}{label}=\"{text}\"");
+            write!(self.text, "{open}{label}=\"{text}\"");
         }
 
         let close = if labels.is_empty() { "" } else { "}" };
-        let _ = writeln!(self.text, "{close} {value}");
+        writeln!(self.text, "{close} {value}");
     }
 
     /// Adds a family with one sample.

@@ -15,6 +15,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{oneshot, watch};
+use weave_os::channel::SendOrDiscard as _;
 use weave_sockets::SocketKey;
 use weave_types::paths::Paths;
 
@@ -53,7 +54,7 @@ pub(crate) struct ServingGuard(Sender<MirrorEvent>);
 
 impl Drop for ServingGuard {
     fn drop(&mut self) {
-        let _ = self.0.send(MirrorEvent::StoppedServing);
+        self.0.send_or_discard(MirrorEvent::StoppedServing);
     }
 }
 
@@ -97,7 +98,7 @@ impl StandbyLink {
     }
 
     pub(crate) fn heartbeat(&self) {
-        let _ = self.events.send(MirrorEvent::Heartbeat);
+        self.events.send_or_discard(MirrorEvent::Heartbeat);
     }
 
     /// Waits until the standby process has stopped answering in the daemon's place.
@@ -118,7 +119,7 @@ impl StandbyLink {
 
     async fn send_and_wait(&self, event: impl FnOnce(oneshot::Sender<()>) -> MirrorEvent) {
         let (done, acted) = oneshot::channel();
-        let _ = self.events.send(event(done));
+        self.events.send_or_discard(event(done));
         let _ = tokio::time::timeout(WAIT_TIMEOUT, acted).await;
     }
 }

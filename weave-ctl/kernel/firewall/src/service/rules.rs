@@ -5,10 +5,10 @@
 //! Clients' packets get a special priority, which tells [`crate::gateway`] to accept them.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::net::SocketAddr;
 
 use weave_common::policy::mark::{MarkText, SERVICE};
+use weave_types::text::Append as _;
 
 use super::Protocol;
 use crate::managed::NftTables;
@@ -86,7 +86,7 @@ impl PortForward {
             // With n destinations left, a rule takes every nth connection that reaches it, which
             // gives all destinations an equal share.
             let left = self.destinations.len() - done;
-            let _ = writeln!(
+            writeln!(
                 to_destinations,
                 "meta l4proto {protocol} numgen inc mod {left} 0 dnat {ip} to {}",
                 destination.address
@@ -126,7 +126,7 @@ impl PortForward {
             .collect();
         if !names.is_empty() {
             let names = names.join(", ");
-            let _ = writeln!(
+            writeln!(
                 rules,
                 "{to_frontend} iifname {{ {names} }} goto frontend{number}"
             );
@@ -139,7 +139,7 @@ impl PortForward {
                 .filter(|name| nft::is_safe_name(name))
                 .map(|name| format!(r#"iifname != "{name}" "#))
                 .collect();
-            let _ = writeln!(rules, "{to_frontend} {not_shut}dnat {ip} to {relay}");
+            writeln!(rules, "{to_frontend} {not_shut}dnat {ip} to {relay}");
         }
 
         rules
@@ -161,7 +161,7 @@ impl PortForward {
             if destination.keeps_client {
                 // A translation to the same address keeps later chains from masquerading the
                 // connection.
-                let _ = writeln!(
+                writeln!(
                     rules,
                     "{translated} {ip} daddr {} ct reply proto-src {} fib saddr type != local snat {ip} to {ip} saddr",
                     destination.address.ip(),
@@ -169,7 +169,7 @@ impl PortForward {
                 );
             }
         }
-        let _ = writeln!(
+        writeln!(
             rules,
             "{translated} {ip} daddr != {} masquerade",
             self.relay.ip()
