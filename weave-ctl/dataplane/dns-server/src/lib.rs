@@ -53,7 +53,7 @@ pub mod fallback;
 #[doc(hidden)]
 #[cfg(feature = "testing")]
 pub mod fuzzing;
-pub mod host_fallback;
+
 pub mod lookups;
 mod other_servers;
 mod quota;

@@ -29,7 +29,7 @@ use super::counters::{QueryCounters, QueryCounts};
 use super::cpu_budget::CpuBudget;
 use super::delayed::MAX_DELAYED;
 use super::egress::{DnsEgress, EgressOpening};
-use super::host_fallback::HostFallbackSettings;
+use super::fallback::host::HostFallbackSettings;
 use super::lookups::RecentLookups;
 use super::other_servers;
 use super::quota::Quota;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
-use weave_dns_server::host_fallback::HostFallbackSettings;
+use weave_dns_server::fallback::host::HostFallbackSettings;
 use weave_docker::EngineUrl;
 use weave_docker::service::standby as docker;
 use weave_os::file;

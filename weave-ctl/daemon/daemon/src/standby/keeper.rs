@@ -16,7 +16,7 @@ use nix::sys::stat::fstat;
 use socket2::SockRef;
 use tokio::sync::oneshot;
 use weave_dns_server::fallback;
-use weave_dns_server::host_fallback::{self, HostFallbackSettings};
+use weave_dns_server::fallback::host::HostFallbackSettings;
 use weave_docker::service::standby as docker;
 use weave_sockets::{DnsPart, SocketFile, SocketKey};
 use weave_types::paths::Paths;
@@ -279,18 +279,15 @@ async fn respond(
     let stopped = stopped.map(drop);
 
     if let Some(settings) = dns {
-        return host_fallback::serve(&key, socket, settings, stopped).await;
+        return fallback::host::serve(socket, settings, stopped).await;
     }
 
     match key {
         SocketKey::Plugin { path, has_ipam } => {
             docker::serve(socket.into(), &path, has_ipam, &paths, stopped).await
         }
-        SocketKey::Container(_, DnsPart::Udp) => {
-            fallback::serve_udp(socket.into(), daemon.expected_within(), stopped).await
-        }
-        SocketKey::Container(_, DnsPart::Tcp) => {
-            fallback::serve_tcp(socket.into(), daemon.expected_within(), stopped).await
+        SocketKey::Container(_, DnsPart::Udp | DnsPart::Tcp) => {
+            fallback::container::serve(socket, daemon.expected_within(), stopped).await
         }
         _ => Ok(()),
     }

@@ -9,28 +9,22 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::io::Interest;
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::sync::watch;
 use weave_names::containers::DnsClient;
 use weave_os::sockopt;
 use weave_sockets::SocketKey;
 use weave_types::address::IpNetwork;
 
-use super::answer::{ClientAccess, put_servfail};
-use super::batch::{self, DatagramBatch};
-use super::client_networks::{ClientNetworks, QueryArrival};
-use super::fallback::{MAX_PENDING, TIMEOUT, has_single_label, read_query, write_frame};
-use super::quota::{Quota, QuotaSlot};
-use super::server::DnsListenMode;
-use super::upstream::{ServerSource, Upstream};
-use super::wire::{QR, Query, RCODE, Transport, rcode};
-use super::{tcp, udp};
+use super::{Resolver, has_single_label};
+use crate::answer::{ClientAccess, put_servfail};
+use crate::client_networks::{ClientNetworks, QueryArrival};
+use crate::server::DnsListenMode;
+use crate::upstream::{ServerSource, Upstream};
+use crate::wire::{QR, Query, RCODE, Transport, rcode};
+use crate::{tcp, udp};
 
 /// End of the names of reverse lookups, in wire format.
 const REVERSE: &[u8] = b"\x04arpa\0";
@@ -44,11 +38,9 @@ pub struct HostFallbackSettings {
     pub(crate) addresses: Vec<SocketAddrV4>,
     pub(crate) networks: ClientNetworks,
     /// Clients that get no answer, because only the daemon knows which names they may resolve.
-    #[serde(default)]
     pub(crate) sandboxes: Vec<IpAddr>,
     /// Subnets of internal networks. Their containers get no answer either, whichever of their
     /// addresses they query from.
-    #[serde(default)]
     pub(crate) internal_subnets: Vec<IpNetwork>,
     pub(crate) resolv_conf: Option<PathBuf>,
     pub(crate) upstream_port: u16,
@@ -107,7 +99,6 @@ fn keys_at(address: SocketAddrV4) -> [SocketKey; 2] {
 /// # Errors
 /// If the socket fails.
 pub async fn serve(
-    key: &SocketKey,
     socket: OwnedFd,
     settings: HostFallbackSettings,
     stop: impl Future<Output = ()>,
@@ -117,114 +108,47 @@ pub async fn serve(
     settings
         .listen
         .exclude_from(&upstream, settings.addresses.iter().copied());
-    let forwarder = Arc::new(FallbackForwarder {
-        settings,
-        upstream,
-        pending: Quota::new(MAX_PENDING),
-    });
 
-    let serving = async {
-        match key {
-            SocketKey::Tcp(_) => forwarder.serve_tcp(socket.into()).await,
-            _ => forwarder.serve_udp(socket.into()).await,
-        }
-    };
-    tokio::select! {
-        biased;
-        () = stop => Ok(()),
-        failed = serving => failed,
-    }
+    super::serve(
+        socket.into(),
+        UpstreamForwarder { settings, upstream },
+        stop,
+    )
+    .await
 }
 
-struct FallbackForwarder {
+/// Resolves with the host's upstream servers.
+struct UpstreamForwarder {
     settings: HostFallbackSettings,
     upstream: Upstream,
-    /// Quota of unanswered datagrams, or of connections.
-    pending: Arc<Quota>,
 }
 
-impl FallbackForwarder {
-    async fn serve_udp(self: Arc<Self>, socket: std::net::UdpSocket) -> io::Result<()> {
-        socket.set_nonblocking(true)?;
-        let socket = Arc::new(UdpSocket::from_std(socket)?);
-        let mut received = DatagramBatch::default();
-        let mut jobs = JoinSet::new();
-
-        loop {
-            socket
-                .async_io(Interest::READABLE, || received.receive(&*socket))
-                .await?;
-            while jobs.try_join_next().is_some() {}
-
-            for (endpoints, arrival, query) in received.queries() {
-                let Some(slot) = self.admit(&arrival) else {
-                    continue;
-                };
-
-                let forwarder = Arc::clone(&self);
-                let socket = Arc::clone(&socket);
-                let query = query.to_vec();
-                jobs.spawn(async move {
-                    if let Some(response) = forwarder.resolve(&query, Transport::Udp).await {
-                        batch::send(&*socket, &[endpoints], &[response]);
-                    }
-                    drop(slot);
-                });
-            }
-
-            // This thread also answers Docker, so yield in case queries keep arriving.
-            tokio::task::yield_now().await;
-        }
-    }
-
-    async fn serve_tcp(self: Arc<Self>, listener: std::net::TcpListener) -> io::Result<()> {
-        let listener = TcpListener::from_std(listener)?;
-        let mut jobs = JoinSet::new();
-
-        loop {
-            let (stream, from) = listener.accept().await?;
-            while jobs.try_join_next().is_some() {}
-            if let IpAddr::V4(client) = from.ip()
-                && let Ok(arrival) = tcp::arrival_of(&stream, client)
-                && let Some(slot) = self.admit(&arrival)
-            {
-                jobs.spawn(Arc::clone(&self).serve_connection(stream, slot));
-            }
-        }
-    }
-
-    async fn serve_connection(
-        self: Arc<Self>,
-        mut client: TcpStream,
-        _slot: QuotaSlot,
-    ) -> io::Result<()> {
-        loop {
-            let query = timeout(TIMEOUT, read_query(&mut client)).await??;
-            let Some(response) = self.resolve(&query, Transport::Tcp).await else {
-                return Ok(());
-            };
-            timeout(TIMEOUT, write_frame(&mut client, &response)).await??;
-        }
-    }
-
-    /// Takes a slot in the quota of pending queries. Returns `None` if the client may not resolve
-    /// external names, or has used up its share.
-    fn admit(&self, arrival: &QueryArrival) -> Option<QuotaSlot> {
+impl Resolver for UpstreamForwarder {
+    /// Returns whether the client may resolve external names.
+    fn admits(&self, arrival: &QueryArrival) -> bool {
         let client = self.settings.networks.client(arrival);
         let is_sandbox = self.settings.sandboxes.contains(&arrival.source.into());
 
         let mut internal = self.settings.internal_subnets.iter();
         let is_internal = matches!(client.querier, DnsClient::Address(own) if internal.any(|subnet| subnet.contains(own)));
 
-        if client.access != ClientAccess::Full || is_sandbox || is_internal {
-            return None;
-        }
-
-        self.pending.acquire(arrival.source)
+        client.access == ClientAccess::Full && !is_sandbox && !is_internal
     }
 
+    async fn resolve(
+        &self,
+        query: &[u8],
+        transport: Transport,
+        _: &watch::Sender<bool>,
+    ) -> io::Result<Vec<u8>> {
+        let response = self.forward(query, transport).await;
+        response.ok_or(io::ErrorKind::InvalidData.into())
+    }
+}
+
+impl UpstreamForwarder {
     /// Returns the response, or `None` if the message is not a query.
-    async fn resolve(&self, message: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    async fn forward(&self, message: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let query = Query::read(message).ok()?;
         if query.header.flags & QR != 0 {
             return None;
@@ -257,6 +181,9 @@ impl FallbackForwarder {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use tokio::net::UdpSocket;
+    use tokio::time::timeout;
+
     use super::*;
 
     /// Starts an upstream server that knows only the names that begin with `www`. Returns its port.
@@ -305,9 +232,7 @@ mod tests {
         let socket = std::net::UdpSocket::from(settings.bind(&key).unwrap());
         let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         client.connect(socket.local_addr().unwrap()).await.unwrap();
-        tokio::spawn(
-            async move { serve(&key, socket.into(), settings, std::future::pending()).await },
-        );
+        tokio::spawn(async move { serve(socket.into(), settings, std::future::pending()).await });
 
         for (name, expected) in [
             ("www.example.", rcode::OK),
