@@ -6,11 +6,12 @@
 //! some can be checked only while no daemon runs.
 
 use std::collections::BTreeMap;
-use std::fs;
+
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
+use procfs::process::{LimitValue, Process};
 use weave_api_types::{Connection, Report};
 use weave_client::client::{DaemonClient, RequestError};
 use weave_client::peers::resolve;
@@ -36,7 +37,7 @@ use weave_process::lock::DaemonLock;
 use weave_process::time_limit;
 use weave_types::sources::Sources;
 
-use super::listeners::{self, LISTEN, UNCONNECTED};
+use super::listeners;
 use crate::{Env, Paths};
 
 /// Time limit for the daemon's report, and for the firewall's rules.
@@ -268,22 +269,16 @@ async fn fetch_report(client: &DaemonClient) -> (Option<Report>, ControlResponse
 /// Returns the number of files that a process has open, and its soft limit. This is read from
 /// `/proc` because a daemon that is out of descriptors cannot serve its report.
 fn open_files(pid: i32) -> Option<(u64, u64)> {
-    let limits = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
-    let limit = limits
-        .split_once("Max open files")?
-        .1
-        .split_whitespace()
-        .next()?;
-    Some((
-        fs::read_dir(format!("/proc/{pid}/fd")).ok()?.count() as u64,
-        limit.parse().ok()?,
-    ))
+    let process = Process::new(pid).ok()?;
+    let LimitValue::Value(limit) = process.limits().ok()?.max_open_files.soft_limit else {
+        return None;
+    };
+    Some((process.fd_count().ok()? as u64, limit))
 }
 
 fn kernel() -> Option<(u32, u32)> {
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").ok()?;
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit());
-    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+    let version = procfs::KernelVersion::current().ok()?;
+    Some((version.major.into(), version.minor.into()))
 }
 
 /// The directory, or its nearest parent that exists.

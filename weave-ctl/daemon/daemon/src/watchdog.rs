@@ -14,6 +14,7 @@ use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, send};
+use procfs::process::Process;
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 
@@ -139,19 +140,18 @@ fn relay(reports: &Receiver<()>, state: &watch::Sender<WatchdogState>, standby: 
 /// Returns whether another thread of this process is runnable, or waits for a disk
 /// (`proc_pid_stat(5)`).
 fn has_busy_thread() -> bool {
-    let own = nix::unistd::gettid().to_string();
-    let threads = fs::read_dir("/proc/self/task")
+    let own = nix::unistd::gettid().as_raw();
+    let threads = Process::myself().and_then(|process| process.tasks());
+    let mut others = threads
         .into_iter()
         .flatten()
-        .flatten();
-
-    threads
-        .filter(|thread| thread.file_name() != *own)
-        .filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok())
-        .any(|stat| {
-            stat.rsplit_once(") ")
-                .is_some_and(|(_, fields)| fields.starts_with(['R', 'D']))
-        })
+        .flatten()
+        .filter(|thread| thread.tid != own);
+    others.any(|thread| {
+        thread
+            .stat()
+            .is_ok_and(|stat| matches!(stat.state, 'R' | 'D'))
+    })
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! WeaveDNS itself, so that a query is never forwarded in a loop.
 
 use std::fs::File;
-use std::io::Read as _;
+use std::io::{self, Read as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_BYTES: u64 = 64 * 1024;
 
 /// Returns the name servers listed in `text`, in order, without those that `is_own` recognises as
-/// this server.
+/// this server. The crate resolv-conf would drop `fe80::1%br-lan`, for the hyphen in its scope.
 pub(crate) fn parse(text: &str, port: u16, is_own: impl Fn(IpAddr) -> bool) -> Vec<SocketAddr> {
     let mut servers = Vec::new();
     for line in text.lines() {
@@ -122,17 +122,16 @@ impl ResolvConf {
             return false;
         };
 
-        let is_wildcard = self.own.iter().any(IpAddr::is_unspecified);
-        let host = if is_wildcard {
-            host_addresses()
-        } else {
-            Vec::new()
+        let own = match self.addresses_of_this_server() {
+            Ok(own) => own,
+            Err(error) => {
+                tracing::warn!(%error, "cannot tell which upstream DNS servers are WeaveDNS itself");
+                return false;
+            }
         };
+        let is_wildcard = self.own.iter().any(IpAddr::is_unspecified);
         let servers = parse(&text, self.port, |ip| {
-            self.own.contains(&ip)
-                || host.contains(&ip)
-                || (is_wildcard && ip.is_loopback())
-                || self.is_redirected_here(ip)
+            own.contains(&ip) || (is_wildcard && ip.is_loopback())
         });
 
         let changed = servers != self.servers;
@@ -141,12 +140,19 @@ impl ResolvConf {
         changed
     }
 
-    /// Returns whether the firewall redirects queries for this address to this server. It does not
-    /// if another server listens there.
-    fn is_redirected_here(&self, ip: IpAddr) -> bool {
-        self.redirected
-            .iter()
-            .any(|own| ip == *own && !other_servers::listen_at(*own))
+    /// Returns the addresses at which a query reaches this server. The firewall doesn't redirect
+    /// an address at which another server listens.
+    fn addresses_of_this_server(&self) -> io::Result<Vec<IpAddr>> {
+        let mut own = self.own.clone();
+        if own.iter().any(IpAddr::is_unspecified) {
+            own.extend(host_addresses()?);
+        }
+        for &ip in &self.redirected {
+            if !other_servers::listen_at(ip)? {
+                own.push(ip.into());
+            }
+        }
+        Ok(own)
     }
 }
 
@@ -159,15 +165,14 @@ fn read(path: &Path) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Returns all addresses of this host, or none if the kernel does not list them.
-fn host_addresses() -> Vec<IpAddr> {
-    let all = nix::ifaddrs::getifaddrs().into_iter().flatten();
-    all.filter_map(|interface| {
+/// Returns all addresses of this host.
+fn host_addresses() -> io::Result<Vec<IpAddr>> {
+    let addresses = nix::ifaddrs::getifaddrs()?.filter_map(|interface| {
         let address = interface.address?;
         let v4 = address.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
         v4.or_else(|| address.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))
-    })
-    .collect()
+    });
+    Ok(addresses.collect())
 }
 
 #[cfg(test)]

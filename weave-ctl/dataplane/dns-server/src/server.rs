@@ -475,7 +475,11 @@ impl DnsServerHandle {
     /// Returns whether the queries for port 53 go to another server instead of being redirected to
     /// the listener at `address`.
     fn yields_to_other_server(&self, address: SocketAddrV4) -> bool {
-        self.0.listen.redirects_to(address) && other_servers::listen_at(*address.ip())
+        self.0.listen.redirects_to(address)
+            && other_servers::listen_at(*address.ip()).unwrap_or_else(|error| {
+                tracing::warn!(%error, "cannot tell whether another DNS server listens");
+                false
+            })
     }
 
     /// Returns all addresses on which the server listens now.

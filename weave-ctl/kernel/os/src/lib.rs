@@ -9,6 +9,7 @@ pub mod descriptors;
 pub mod file;
 pub mod file_lease;
 pub mod route_table;
+pub mod socket_table;
 pub mod sockopt;
 pub mod stream;
 pub mod trusted_path;

@@ -1,4 +1,6 @@
 //! Reads the IPv4 routes of the main table from `/proc/net/route` (proc_net(5)).
+//!
+//! The crate procfs would reject the whole table for one device whose name is not UTF-8.
 
 use weave_types::address::Cidr;
 use weave_types::routes::Route;

@@ -14,6 +14,8 @@ use weave_container_net::namespaces;
 use weave_dns_server::client::{self, LookupMode};
 use weave_names::search::SearchList;
 use weave_netlink::{Netlink, Netns, underlay};
+use weave_os::file::IfFound as _;
+use weave_os::socket_table;
 use weave_policy::workload::Port;
 use weave_policy::world::World;
 use weave_types::hostname::Hostname;
@@ -48,18 +50,21 @@ pub(crate) struct ContainerResolver {
 impl ContainerResolver {
     /// Reads the files of a container, or else of this host. A missing file has no entries.
     pub(crate) async fn of(container: Option<Container>) -> anyhow::Result<Self> {
-        let files = tokio::task::spawn_blocking(move || {
-            ["hosts", "resolv.conf"]
-                .map(|file| match &container {
-                    Some(container) => container.read_etc(file),
-                    None => std::fs::read(format!("/etc/{file}")),
-                })
-                .map(Result::unwrap_or_default)
-        })
-        .await?;
+        let read = move |file| {
+            let content = match &container {
+                Some(container) => container.read_etc(file),
+                None => std::fs::read(format!("/etc/{file}")),
+            };
+            let content = content
+                .if_found()
+                .with_context(|| format!("cannot read /etc/{file}"))?;
+            // Decode lossily, because resolvers accept comments in any encoding.
+            anyhow::Ok(String::from_utf8_lossy(&content.unwrap_or_default()).into_owned())
+        };
+        let files = tokio::task::spawn_blocking(move || ["hosts", "resolv.conf"].map(read));
+        let [hosts, resolv_conf] = files.await?;
+        let (hosts, resolv_conf) = (hosts?, resolv_conf?);
 
-        // Decode lossily, because resolvers accept comments in any encoding.
-        let [hosts, resolv_conf] = files.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         Ok(Self {
             hosts,
             servers: client::servers_in(&resolv_conf),
@@ -225,7 +230,7 @@ pub(crate) async fn run(
         }
         Test::SendLarge(to) => ns.run(move || echo(to, EchoSize::PathMtu)).await?,
         Test::Listeners(protocol) => {
-            ns.run(move || Ok(Outcome::Listeners(listeners(protocol))))
+            ns.run(move || listeners(protocol).map(Outcome::Listeners))
                 .await?
         }
     };
@@ -355,42 +360,16 @@ fn path_mtu(socket: &Socket, to: IpAddr) -> io::Result<u32> {
     Ok(u32::from_ne_bytes(mtu))
 }
 
-/// Returns the addresses of the listening sockets in this thread's network namespace (proc_net(5)).
-fn listeners(protocol: u8) -> Vec<SocketAddr> {
-    use std::io::BufRead as _;
-
-    let (name, state) = match protocol {
-        TCP => ("tcp", "0A"),
-        _ => ("udp", "07"),
+/// Returns the addresses of the listening sockets in this thread's network namespace.
+fn listeners(protocol: u8) -> io::Result<Vec<SocketAddr>> {
+    let sockets = match protocol {
+        TCP => socket_table::tcp()?,
+        _ => socket_table::udp()?,
     };
 
-    ["", "6"]
-        .map(|family| std::fs::File::open(format!("/proc/thread-self/net/{name}{family}")))
-        .into_iter()
-        .flatten()
-        .flat_map(|file| io::BufReader::new(file).lines().map_while(Result::ok))
-        .filter_map(|line| parse_socket(&line, state))
+    let listening = sockets.iter().filter(|socket| socket.is_listening);
+    Ok(listening
+        .map(|socket| socket.address)
         .take(MAX_LISTENERS)
-        .collect()
-}
-
-/// Returns the local address in a line of a socket table in `/proc/net`, if the socket is in this
-/// state.
-fn parse_socket(line: &str, state: &str) -> Option<SocketAddr> {
-    let mut words = line.split_whitespace();
-    let (address, port) = words.nth(1)?.split_once(':')?;
-    let found = words.nth(1)?;
-
-    // The address is printed as words in host byte order.
-    let mut bytes = Vec::new();
-    for at in (0..address.len()).step_by(8) {
-        let word = u32::from_str_radix(address.get(at..at + 8)?, 16).ok()?;
-        bytes.extend(word.to_ne_bytes());
-    }
-    let ip = match <[u8; 4]>::try_from(&bytes[..]) {
-        Ok(ipv4) => IpAddr::from(ipv4),
-        Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
-    };
-
-    (found == state).then_some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
+        .collect())
 }

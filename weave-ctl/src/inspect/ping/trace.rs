@@ -739,7 +739,12 @@ fn describe(container: &Container) -> String {
 }
 
 fn nothing_listens(name: &str, port: Port, listeners: Option<Vec<SocketAddr>>) -> PingFault {
-    let mut all = listeners.unwrap_or_default();
+    let what = format!("{name} is reached, but nothing listens on {port}");
+    let Some(mut all) = listeners else {
+        let run = "check that the server runs, and listens on all addresses".to_owned();
+        return PingFault::new(PingFaultCause::NothingListens, what, [run]);
+    };
+
     let other = all
         .iter()
         .find(|socket| socket.port() == port.number)
@@ -762,7 +767,6 @@ fn nothing_listens(name: &str, port: Port, listeners: Option<Vec<SocketAddr>>) -
         None => format!("start the server, or use a port on which it listens: {ports}"),
     };
 
-    let what = format!("{name} is reached, but nothing listens on {port}");
     PingFault::new(PingFaultCause::NothingListens, what, [run])
 }
 

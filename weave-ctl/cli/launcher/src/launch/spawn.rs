@@ -9,6 +9,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use procfs::process::Process;
 use weave_client::env::PASSWORD;
 use weave_client::systemctl;
 use weave_daemon::options::LaunchOptions;
@@ -151,9 +152,7 @@ impl StartingDaemon {
 }
 
 fn parent(pid: i32) -> Option<i32> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
-    parent.trim().parse().ok()
+    Some(Process::new(pid).ok()?.stat().ok()?.ppid)
 }
 
 fn failed(what: &str, error: &io::Error) -> Failure {

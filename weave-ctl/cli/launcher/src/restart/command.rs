@@ -4,12 +4,12 @@
 //! `RunningDaemon` records how the old daemon was started, so that the new one starts in the same
 //! way.
 
-use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStrExt as _;
+use std::ffi::OsString;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::process::{Command, Stdio};
 use std::{fs, io};
 
+use procfs::process::Process;
 use weave_client::client::NOT_RUNNING;
 use weave_client::output::progress;
 
@@ -107,11 +107,10 @@ impl RunningDaemon {
     pub(crate) fn find(env: &Env) -> Result<Self, Failure> {
         let pid =
             stop::own_daemon(&env.paths.run_dir)?.ok_or_else(|| Failure::error(NOT_RUNNING))?;
-        let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        let environment: Vec<_> = environment
-            .split(|byte| *byte == 0)
-            .filter_map(parse_variable)
-            .collect();
+        let environment = Process::new(pid)
+            .and_then(|daemon| daemon.environ())
+            .map_err(|error| failure!("cannot tell how the daemon was started: {error}"))?;
+        let environment = Vec::from_iter(environment);
 
         if environment.iter().any(|(name, _)| name == DETACHED) {
             // The new daemon inherits this process's file limit, so check it before stopping the
@@ -160,12 +159,6 @@ impl RunningDaemon {
             }
         }
     }
-}
-
-/// Splits an entry of `/proc/PID/environ` into its name and its value.
-fn parse_variable(text: &[u8]) -> Option<(OsString, OsString)> {
-    let mut parts = text.splitn(2, |byte| *byte == b'=').map(OsStr::from_bytes);
-    Some((parts.next()?.to_owned(), parts.next()?.to_owned()))
 }
 
 /// Returns whether the new daemon inherits this variable from the old one.

@@ -55,7 +55,10 @@ impl PortConflicts {
 
     /// Returns the user who occupies sleeve's UDP port, and records that conflict.
     pub(super) fn check_udp(&self, port: u16) -> Option<u32> {
-        let uid = ports::unprivileged_udp_user(port)?;
+        let uid = ports::unprivileged_udp_user(port).unwrap_or_else(|error| {
+            tracing::warn!(%error, port, "cannot tell who occupies the UDP port");
+            None
+        })?;
         self.add(format!(
             "a process of user {uid} occupied UDP port {port} when weave started, so sleeve uses TCP. \
              Find it with 'ss -uap sport = {port}', stop it, and run 'weave restart'"
