@@ -223,10 +223,6 @@ fn hang(lab: &Lab, dir: &Path) -> Result<()> {
     let json = host.page("/status")?;
     ensure!(json.contains("has not answered within 30 s"), "{json}");
 
-    wait_for("further programs get less time", LIMIT, || {
-        let refused = host.weave(&["expose"])?.fails_with(1)?;
-        Ok(refused.contains("nft does not answer").then_some(()))
-    })?;
     wait_for("the program is killed", LIMIT, || {
         Ok((!fs::exists(format!("/proc/{first}"))?).then_some(()))
     })?;

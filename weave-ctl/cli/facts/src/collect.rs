@@ -1,11 +1,12 @@
 //! Collects the input of the checks: the daemon's report and the state of the host.
 //!
-//! Facts that cannot be determined are left out. Nothing on the host is changed.
+//! A part that cannot be examined is listed as unchecked. Nothing on the host is changed.
 //!
 //! `collect` fetches the report, and fills in the facts one topic at a time. Some need root, and
 //! some can be checked only while no daemon runs.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -13,6 +14,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use procfs::process::{LimitValue, Process};
 use weave_api_types::{Connection, Report};
+use weave_client::Failure;
 use weave_client::client::{DaemonClient, RequestError};
 use weave_client::peers::resolve;
 use weave_client::presence;
@@ -31,6 +33,7 @@ use weave_netlink::link::Link;
 use weave_netlink::neighbours::{self, SilentNeighbour};
 use weave_netlink::{NetError, Netlink, routes, underlay};
 use weave_operations::container;
+use weave_os::socket_table;
 use weave_os::unprivileged;
 use weave_overlay::fastdp::attach::{self, Hook};
 use weave_process::lock::DaemonLock;
@@ -90,25 +93,33 @@ pub(super) async fn collect(env: &Env) -> Observations {
         facts.data = data(&env.paths.data_dir);
     }
 
-    add_network_facts(&mut facts, env, report.as_ref(), no_daemon).await;
+    let network = add_network_facts(&mut facts, env, report.as_ref(), no_daemon).await;
+    checked(&mut facts, "the host's network", network);
 
     Observations { report, facts }
 }
 
-/// Adds the facts about interfaces, containers, the firewall and routes. Does nothing if the host's
-/// interfaces cannot be listed.
+/// Returns what a check has found, or records why `what` could not be checked.
+fn checked<T: Default>(
+    facts: &mut HostFacts,
+    what: &'static str,
+    found: Result<T, impl Display>,
+) -> T {
+    found.unwrap_or_else(|error| {
+        facts.unchecked.push((what, error.to_string()));
+        T::default()
+    })
+}
+
+/// Adds the facts about interfaces, containers, the firewall and routes.
 async fn add_network_facts(
     facts: &mut HostFacts,
     env: &Env,
     report: Option<&Report>,
     no_daemon: bool,
-) {
-    let Ok(nl) = Netlink::current().await else {
-        return;
-    };
-    let Ok(links) = nl.links().await else {
-        return;
-    };
+) -> Result<(), NetError> {
+    let nl = Netlink::current().await?;
+    let links = nl.links().await?;
 
     interfaces(facts, report, &links);
     if let Some(bridge) = &mut facts.bridge {
@@ -117,17 +128,28 @@ async fn add_network_facts(
 
     if report.is_some() && facts.root {
         let records = container::all_records(&env.client(), TIMEOUT).await;
+        let records = checked(
+            facts,
+            "the containers",
+            records.map_err(|failure| failure.text),
+        );
         facts.owners = owners(&records);
         facts.failed_attempts = failed_attempts(&records).await;
-        facts.cut_off = cut_off(records).await;
+        for record in records {
+            let lost = cut_off(record).await;
+            let lost = checked(facts, "a container's addresses", lost);
+            facts.cut_off.extend(lost);
+        }
     }
 
     // Skip the firewall if the report has no `process`. It then comes from Weave Net, which does
     // not create the rules that are checked here.
     if facts.root && report.is_some_and(|report| report.process.is_some()) {
-        let checked = firewall(facts, env, &nl, &links, report);
-        if let Err(late) = time_limit::within(TIMEOUT, "nft", checked).await {
-            facts.port_rules = PortRules::Unchecked(late.to_string());
+        let examined = firewall(facts, env, &nl, &links, report);
+        match time_limit::within(TIMEOUT, "nft", examined).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => facts.port_rules = PortRules::Unchecked(error.to_string()),
+            Err(late) => facts.port_rules = PortRules::Unchecked(late.to_string()),
         }
     }
 
@@ -136,15 +158,21 @@ async fn add_network_facts(
             links.iter().any(|link| link.index == index)
         });
         facts.stale_pins = stale.map(|pin| pin.display().to_string()).collect();
-        facts.port_users = port_users(env);
+        facts.port_users = checked(
+            facts,
+            "the daemon's ports",
+            port_users(env).map_err(|failure| failure.text),
+        );
     }
 
     if let Some(ipam) = report.and_then(|report| report.ipam.as_ref()) {
-        let bridges = own_bridges(env, report);
+        let bridges =
+            own_bridges(env, report).map_err(|error| NetError::kernel("list the routes", error))?;
         let ours: Vec<&str> = bridges.iter().map(String::as_str).collect();
-        facts.overlap = route_overlap(&nl, Some(&ipam.range), &ours).await;
-        facts.ipv6_overlap = route_overlap(&nl, ipam.ipv6_prefix.as_deref(), &ours).await;
+        facts.overlap = route_overlap(&nl, Some(&ipam.range), &ours).await?;
+        facts.ipv6_overlap = route_overlap(&nl, ipam.ipv6_prefix.as_deref(), &ours).await?;
     }
+    Ok(())
 }
 
 /// Removes from `without_program` the ports whose BPF program is attached as a tc filter.
@@ -170,10 +198,15 @@ async fn route_overlap(
     nl: &Netlink,
     range: Option<&str>,
     own_bridges: &[&str],
-) -> Option<RouteOverlap> {
-    match overlap::check_network(nl, range?.parse().ok()?, own_bridges).await {
-        Err(NetError::NetworkOverlap { network, route }) => Some(RouteOverlap { network, route }),
-        _ => None,
+) -> Result<Option<RouteOverlap>, NetError> {
+    let Some(range) = range.and_then(|range| range.parse().ok()) else {
+        return Ok(None);
+    };
+    match overlap::check_network(nl, range, own_bridges).await {
+        Err(NetError::NetworkOverlap { network, route }) => {
+            Ok(Some(RouteOverlap { network, route }))
+        }
+        other => other.map(|_| None),
     }
 }
 
@@ -183,8 +216,8 @@ async fn firewall(
     nl: &Netlink,
     links: &[Link],
     report: Option<&Report>,
-) {
-    facts.port_rules = match mesh_ports::list(nl.ns()).await {
+) -> Result<(), NetError> {
+    facts.port_rules = match mesh_ports::list(nl.ns()).await? {
         Some(shown) => PortRules::Dropped(mesh_ports::dropped_packets(&shown)),
         None => PortRules::Absent,
     };
@@ -196,7 +229,7 @@ async fn firewall(
         ..AcceptedTraffic::default()
     };
     traffic.set_dns_bridges(links, &env.docker_bridge);
-    facts.blocking_chains = blocking_chains::find(nl, &traffic).await;
+    facts.blocking_chains = blocking_chains::find(nl, &traffic).await?;
 
     let Some(report) = report.filter(|report| {
         report
@@ -205,10 +238,10 @@ async fn firewall(
             .iter()
             .any(Connection::bypasses_stack)
     }) else {
-        return;
+        return Ok(());
     };
 
-    let chains = blocking_chains::watching(nl, report.router.port.wrapping_add(1)).await;
+    let chains = blocking_chains::watching(nl, report.router.port.wrapping_add(1)).await?;
     for chain in chains {
         facts
             .skipped
@@ -223,8 +256,7 @@ async fn firewall(
         // TCX link, which runs before all filters.
         let filters = nl
             .filter_priorities(link.index, weave_netlink::TcDirection::Ingress)
-            .await
-            .unwrap_or_default();
+            .await?;
         let own = filters.iter().copied().find(|at| *at == attach::PRIORITY);
         if filters.iter().any(|at| Some(*at) > own) {
             let name = &link.name;
@@ -233,6 +265,7 @@ async fn firewall(
                 .push(format!("the ingress filters of tc on {name}"));
         }
     }
+    Ok(())
 }
 
 /// Returns the port of an address `HOST:PORT`.
@@ -308,8 +341,10 @@ fn disk(report: Option<&Report>, paths: &Paths) -> Option<DiskSpace> {
 /// Checks the data file by opening it as a daemon would. Only possible while no daemon runs.
 fn data(dir: &Path) -> DataFileState {
     let path = dir.join(store::FILE_NAME);
-    if !path.exists() {
-        return DataFileState::Absent;
+    match path.try_exists() {
+        Ok(true) => {}
+        Ok(false) => return DataFileState::Absent,
+        Err(error) => return DataFileState::Bad(format!("cannot use {}: {error}", path.display())),
     }
     match Store::open(&path).and_then(|store| store.load()) {
         Ok(_) => DataFileState::Good,
@@ -358,40 +393,37 @@ fn interfaces(facts: &mut HostFacts, report: Option<&Report>, links: &[Link]) {
     });
 }
 
-/// Finds the running containers that have lost their address or their route in one of their
-/// subnets.
+/// Finds a subnet in which a running container has lost its address or its route.
 ///
 /// The route is a good indicator: the kernel removes it when the interface or address is deleted or
 /// the interface goes down. It survives if a container deliberately moves its address to a bridge
 /// of its own.
-async fn cut_off(records: Vec<Record>) -> Vec<CutOff> {
-    let mut found = Vec::new();
-    for record in records {
-        if let Some(namespace) = &record.container.namespace
-            && let Some(ns) = namespace.open().await
-            && let Ok(routes) = routes::list(&ns, None).await
-            && let Ok(nl) = Netlink::open(&ns).await
-            && let Ok(present) = underlay::addresses(&nl).await
-            && let addresses = record.networks()
-            && let Some(lost) = addresses.iter().find(|own| {
-                // A container that is allowed to use other source addresses may have removed its
-                // own on purpose, so only check its route.
-                (*record.sources() == Sources::None
-                    && !record.inherited.contains(own)
-                    && present.iter().all(|(_, ip)| *ip != own.ip()))
-                    || routes
-                        .iter()
-                        .all(|route| route.destination != (own.network(), own.prefix()))
-            })
-        {
-            found.push(CutOff {
-                subnet: format!("{}/{}", lost.network(), lost.prefix()),
-                port: record.port,
-                container: record.container.name,
-            });
-        }
-    }
-    found
+async fn cut_off(record: Record) -> Result<Option<CutOff>, NetError> {
+    let Some(namespace) = &record.container.namespace else {
+        return Ok(None);
+    };
+    let Some(ns) = namespace.open().await else {
+        return Ok(None);
+    };
+    let routes = routes::list(&ns, None).await?;
+    let present = underlay::addresses(&Netlink::open(&ns).await?).await?;
+
+    let addresses = record.networks();
+    let lost = addresses.iter().find(|own| {
+        // A container that is allowed to use other source addresses may have removed its own on
+        // purpose, so only check its route.
+        let lacks_address = *record.sources() == Sources::None
+            && !record.inherited.contains(own)
+            && present.iter().all(|(_, ip)| *ip != own.ip());
+        let subnet = (own.network(), own.prefix());
+        lacks_address || routes.iter().all(|route| route.destination != subnet)
+    });
+
+    Ok(lost.map(|lost| CutOff {
+        subnet: format!("{}/{}", lost.network(), lost.prefix()),
+        port: record.port,
+        container: record.container.name,
+    }))
 }
 
 /// Finds the addresses that Docker containers on weave's networks have tried and failed to reach.
@@ -468,12 +500,12 @@ fn lacks_program(name: &str, hooks: &[Hook]) -> bool {
 }
 
 /// Returns the names of the weave bridge, and of Docker's bridges for named networks.
-fn own_bridges(env: &Env, report: Option<&Report>) -> Vec<String> {
+fn own_bridges(env: &Env, report: Option<&Report>) -> std::io::Result<Vec<String>> {
     let networks = report
         .map(|report| report.networks.as_slice())
         .unwrap_or_default();
 
-    let mut routes = weave_os::route_table::read().unwrap_or_default();
+    let mut routes = weave_os::route_table::read()?;
     routes.retain(|route| route.device.starts_with("br-"));
     routes.retain(|route| {
         networks
@@ -481,19 +513,14 @@ fn own_bridges(env: &Env, report: Option<&Report>) -> Vec<String> {
             .any(|network| network.subnet == route.destination)
     });
 
-    routes
-        .into_iter()
-        .map(|route| route.device)
-        .chain([env.bridge.clone()])
-        .collect()
+    let devices = routes.into_iter().map(|route| route.device);
+    Ok(devices.chain([env.bridge.clone()]).collect())
 }
 
 /// Processes that use ports which the daemon needs.
-fn port_users(env: &Env) -> Vec<PortUser> {
+fn port_users(env: &Env) -> Result<Vec<PortUser>, Failure> {
     let standby = weave_daemon::standby::pid(&env.paths.run_dir);
-    let Ok(config) = weave_launcher::options::best_known(env) else {
-        return Vec::new();
-    };
+    let config = weave_launcher::options::best_known(env)?;
 
     let mesh = config.port;
     let tcp = [
@@ -501,9 +528,19 @@ fn port_users(env: &Env) -> Vec<PortUser> {
         port_of(&config.http_addr),
         port_of(&config.status_addr),
     ];
-    let mut users = listeners::users("TCP", LISTEN, tcp.into_iter().flatten(), standby);
-    users.extend(listeners::users("UDP", UNCONNECTED, [mesh], standby));
-    users
+    let mut users = listeners::users(
+        "TCP",
+        &socket_table::tcp().map_err(Failure::error)?,
+        tcp.into_iter().flatten(),
+        standby,
+    );
+    users.extend(listeners::users(
+        "UDP",
+        &socket_table::udp().map_err(Failure::error)?,
+        [mesh],
+        standby,
+    ));
+    Ok(users)
 }
 
 #[cfg(test)]

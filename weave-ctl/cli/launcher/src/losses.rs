@@ -123,7 +123,7 @@ pub(super) async fn restricted_containers(env: &Env) -> Result<Vec<String>, Fail
     }
 
     let links = nl.links().await?;
-    let records = container::all_records(&env.client().without_waiting(), TIMEOUT).await;
+    let records = container::records_for_names(&env.client().without_waiting(), TIMEOUT).await;
     let engine = stop::plugin_record(env).docker;
 
     let mut names = Vec::new();
@@ -220,7 +220,7 @@ fn roles_of_others(credentials: &Credentials) -> Option<Vec<HostRole>> {
 }
 
 async fn containers(env: &Env) -> Result<Vec<String>, Failure> {
-    let records = container::all_records(&env.client().without_waiting(), TIMEOUT).await;
+    let records = container::records_for_names(&env.client().without_waiting(), TIMEOUT).await;
     let mut ports = Netlink::current().await?.links().await?;
     ports.retain(|link| is_port(&link.name) && link.master.is_some());
 

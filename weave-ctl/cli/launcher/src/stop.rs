@@ -24,7 +24,7 @@ use weave_docker::options::{MESH_SOCKET, SOCKET};
 use weave_docker::plugin::record::PluginRecord;
 use weave_docker::{DEFAULT_HOST, DockerError, EngineUrl};
 use weave_doctor::{HostFacts, joining};
-use weave_operations::container::all_records;
+use weave_operations::container::records_for_names;
 use weave_process::exiting::is_exiting;
 use weave_process::lock::DaemonLock;
 
@@ -374,7 +374,7 @@ fn warn_of_attached(attached: &[ConnectedContainer]) {
 
 async fn warn_of_named_networks(env: &Env) {
     let mut members = BTreeMap::<String, BTreeSet<String>>::new();
-    for record in all_records(&env.client().without_waiting(), REPORT_TIMEOUT).await {
+    for record in records_for_names(&env.client().without_waiting(), REPORT_TIMEOUT).await {
         if record.port.is_empty() {
             continue;
         }

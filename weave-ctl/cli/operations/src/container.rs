@@ -85,10 +85,22 @@ pub(super) async fn records_of(
     Ok(client.send(&Find { target }).await?.records)
 }
 
-/// Returns the records of all interfaces; none if the daemon does not answer in time.
-pub async fn all_records(client: &DaemonClient, limit: std::time::Duration) -> Vec<Record> {
-    let all = tokio::time::timeout(limit, records_of(client, &Target::All)).await;
-    all.ok().and_then(Result::ok).unwrap_or_default()
+/// Returns the records of all interfaces.
+///
+/// # Errors
+/// If the daemon does not answer in time.
+pub async fn all_records(
+    client: &DaemonClient,
+    limit: std::time::Duration,
+) -> Result<Vec<Record>, Failure> {
+    weave_client::within(limit, records_of(client, &Target::All)).await
+}
+
+/// Like [`all_records`], for a caller that only wants to show names, and can do without them.
+pub async fn records_for_names(client: &DaemonClient, limit: std::time::Duration) -> Vec<Record> {
+    all_records(client, limit)
+        .await
+        .unwrap_or_else(|_| Vec::new())
 }
 
 /// Returns the request target for a container that is not running.

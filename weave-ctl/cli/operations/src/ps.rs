@@ -160,7 +160,7 @@ pub enum PsEntry {
 /// answer at once.
 async fn records(env: &Env) -> BTreeMap<Mac, Record> {
     let client = env.client().without_waiting();
-    let all = container::all_records(&client, NAMES_TIMEOUT).await;
+    let all = container::records_for_names(&client, NAMES_TIMEOUT).await;
     all.into_iter()
         .filter_map(|record| Some((record.interface.mac?, record)))
         .collect()

@@ -4,7 +4,7 @@
 //! The result is a `Caller`, which determines the connection's quota, and on a Unix socket its
 //! access rights.
 
-use std::fs;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use libc::NETLINK_SOCK_DIAG;
@@ -48,17 +48,19 @@ impl Caller {
     /// is reported as `Remote` until it has accepted the connection, as its socket has no owner
     /// before.
     pub fn over_tcp(stream: &TcpStream, remote: SocketAddr) -> Self {
-        let Ok(local) = stream.local_addr() else {
-            return Self::Remote(remote.ip().to_canonical());
-        };
-
         // Query twice, because the kernel reports root as the owner of a socket that is being
         // closed. If the socket is still open at the second query, the first answer was its real
         // owner.
-        match owner(remote, local).zip(owner(remote, local)) {
-            Some((uid, _)) => Self::of_user(uid),
-            None => Self::Remote(remote.ip().to_canonical()),
+        let owners = stream
+            .local_addr()
+            .and_then(|local| Ok(owner(remote, local)?.zip(owner(remote, local)?)));
+
+        match owners {
+            Ok(Some((uid, _))) => return Self::of_user(uid),
+            Ok(None) => {}
+            Err(error) => tracing::warn!(%error, %remote, "cannot identify a TCP peer"),
         }
+        Self::Remote(remote.ip().to_canonical())
     }
 
     /// Identifies the other end of a connection over a Unix socket.
@@ -70,31 +72,20 @@ impl Caller {
     }
 }
 
-/// Returns the owner of the socket with these endpoints, if the socket is open in this network
-/// namespace.
-fn owner(from: SocketAddr, to: SocketAddr) -> Option<u32> {
-    let found = query_kernel(from, to);
-    // The daemon's own end of the connection certainly exists. If the kernel does not find that
-    // either, it has no `tcp_diag` module, so fall back to /proc.
-    if found.is_none() && query_kernel(to, from).is_none() {
-        return find_in_proc(from, to);
-    }
-    found
-}
-
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 /// TCP state of a listening socket. If no connection matches a query, the kernel returns the socket
 /// that listens on the port instead, and such a response must be ignored.
 const TCP_LISTEN: u8 = 10;
 
-/// Queries the kernel with a `struct inet_diag_req_v2`; the response is a `struct inet_diag_msg`.
-fn query_kernel(from: SocketAddr, to: SocketAddr) -> Option<u32> {
-    let socket = netlink_sys::Socket::new(NETLINK_SOCK_DIAG).ok()?;
-    socket.bind_auto().ok()?;
-    let kernel = netlink_sys::SocketAddr::new(0, 0);
-    socket.send_to(&request(from, to), &kernel, 0).ok()?;
-    let (response, _) = socket.recv_from_full().ok()?;
-    parse_response(&response, from.port())
+/// Returns the owner of the socket with these endpoints, if the socket is open in this network
+/// namespace. A kernel without `CONFIG_INET_DIAG` finds no socket.
+///
+/// The query is a `struct inet_diag_req_v2`, and the response a `struct inet_diag_msg`.
+fn owner(from: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
+    let socket = netlink_sys::Socket::new(NETLINK_SOCK_DIAG)?;
+    socket.send(&request(from, to), 0)?;
+    let (response, _) = socket.recv_from_full()?;
+    Ok(parse_response(&response, from.port()))
 }
 
 fn request(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
@@ -141,50 +132,6 @@ fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
-/// Finds a socket's owner in the TCP tables in /proc. This is slow on hosts with many connections.
-fn find_in_proc(from: SocketAddr, to: SocketAddr) -> Option<u32> {
-    let mut tables = ["/proc/self/net/tcp", "/proc/self/net/tcp6"].into_iter();
-    tables.find_map(|table| in_table(&fs::read_to_string(table).ok()?, from, to))
-}
-
-fn in_table(table: &str, from: SocketAddr, to: SocketAddr) -> Option<u32> {
-    let ends = [from, to].map(table_spellings);
-
-    table.lines().find_map(|line| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let [_, local, remote, _, _, _, _, uid, _, inode, ..] = words[..] else {
-            return None;
-        };
-        let [is_from, is_to] = [(&ends[0], local), (&ends[1], remote)]
-            .map(|(end, word)| end.iter().any(|e| e == word));
-        (is_from && is_to && inode != "0").then(|| uid.parse().ok())?
-    })
-}
-
-/// Returns an endpoint as the IPv4 table and the IPv6 table in /proc would show it.
-fn table_spellings(end: SocketAddr) -> [String; 2] {
-    let end = canonical(end);
-    let port = end.port();
-    let addresses = match end.ip() {
-        IpAddr::V4(ip) => [
-            hex_words(&ip.octets()),
-            hex_words(&ip.to_ipv6_mapped().octets()),
-        ],
-        IpAddr::V6(ip) => [hex_words(&ip.octets()), hex_words(&ip.octets())],
-    };
-
-    addresses.map(|address| format!("{address}:{port:04X}"))
-}
-
-/// Formats bytes as hexadecimal 32-bit words in the machine's byte order.
-fn hex_words(bytes: &[u8]) -> String {
-    let (words, _) = bytes.as_chunks::<4>();
-    words
-        .iter()
-        .map(|word| format!("{:08X}", u32::from_ne_bytes(*word)))
-        .collect()
-}
-
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
@@ -215,20 +162,12 @@ mod tests {
             let (stream, remote) = listener.accept().await.unwrap();
             let local = stream.local_addr().unwrap();
 
-            assert_eq!(
-                (owner(remote, local), find_in_proc(remote, local)),
-                (Some(me), Some(me)),
-                "{listen}"
-            );
+            assert_eq!(owner(remote, local).unwrap(), Some(me), "{listen}");
             assert_eq!(Caller::over_tcp(&stream, remote), Caller::Root);
 
             // The kernel reports root as the owner of a closed socket, which must not be believed.
             drop(client);
-            assert_eq!(
-                (owner(remote, local), find_in_proc(remote, local)),
-                (None, None),
-                "{listen}"
-            );
+            assert_eq!(owner(remote, local).unwrap(), None, "{listen}");
             assert_eq!(
                 Caller::over_tcp(&stream, remote),
                 Caller::Remote(remote.ip().to_canonical())
@@ -236,10 +175,7 @@ mod tests {
 
             // A listening socket on that port is not the remote end.
             let other = SocketAddr::new("127.0.0.9".parse().unwrap(), port);
-            assert_eq!(
-                (owner(other, local), find_in_proc(other, local)),
-                (None, None)
-            );
+            assert_eq!(owner(other, local).unwrap(), None);
         }
     }
 

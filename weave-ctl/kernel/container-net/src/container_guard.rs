@@ -216,8 +216,11 @@ pub async fn remove(ns: &Netns) -> Result<(), NetError> {
     weave_netlink::link::ignore_errno(removed, libc::ENOENT)
 }
 
-/// Returns whether a container is known to have the table.
-pub async fn exists(ns: &Netns) -> bool {
+/// Returns whether a container has the table.
+///
+/// # Errors
+/// If the kernel does not tell.
+pub async fn exists(ns: &Netns) -> Result<bool, NetError> {
     nft::has_table(ns, "inet", TABLE).await
 }
 
@@ -230,7 +233,7 @@ pub async fn is_left_behind(nl: &Netlink, ns: &Netns) -> Result<bool, NetError> 
     // The host assigns a namespace ID to every container that is attached. Without one, the
     // container never had a weave interface, so there is no need to look for the table.
     match nl.nsid_of(ns).await? {
-        Some(nsid) if exists(ns).await => Ok(secondary::interfaces(nl, nsid).await?.is_none()),
+        Some(nsid) if exists(ns).await? => Ok(secondary::interfaces(nl, nsid).await?.is_none()),
         _ => Ok(false),
     }
 }
@@ -243,7 +246,7 @@ pub async fn remove_all(nl: &Netlink) -> Result<(), NetError> {
     let containers = namespaces::by_nsid(nl).await?;
     for nsid in containers.ids() {
         if let Some(container) = containers.open(Some(nsid)).await
-            && exists(&container.ns).await
+            && exists(&container.ns).await?
         {
             remove(&container.ns).await?;
         }

@@ -214,7 +214,7 @@ pub async fn set_guest_mtu(nl: &Netlink, bridge: &str, mtu: u32) -> Result<usize
     if mtu >= ipv6::MIN_MTU && old_mtus.iter().any(|old| *old < ipv6::MIN_MTU) {
         // The old MTU was too small for IPv6, so the kernel had removed or refused the IPv6
         // addresses: add them now.
-        let new = ipv6::range(nl, bridge).await;
+        let new = ipv6::range(nl, bridge).await?;
         errors.extend(RangeChange { old: None, new }.apply(nl, bridge).await.err());
     }
 

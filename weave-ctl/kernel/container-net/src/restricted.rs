@@ -31,7 +31,7 @@ pub async fn find(nl: &Netlink) -> Result<BTreeMap<i32, Option<Container>>, NetE
     let containers = namespaces::by_nsid(nl).await?;
     for nsid in containers.ids() {
         if let Some(container) = containers.open(Some(nsid)).await
-            && (marked.contains(&nsid) || container_guard::exists(&container.ns).await)
+            && (marked.contains(&nsid) || container_guard::exists(&container.ns).await?)
         {
             found.insert(nsid, Some(container));
         }
@@ -58,7 +58,7 @@ pub async fn cut_off(nl: &Netlink) -> Result<Vec<Container>, NetError> {
 
     let containers: Vec<_> = restricted.into_values().flatten().collect();
     for container in &containers {
-        if container_guard::exists(&container.ns).await {
+        if container_guard::exists(&container.ns).await? {
             ContainerGuard::CLOSED.replace(&container.ns).await?;
         }
     }

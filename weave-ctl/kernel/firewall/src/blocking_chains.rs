@@ -46,35 +46,38 @@ pub struct BlockingChain {
     pub routed: bool,
 }
 
-/// Returns the chains that drop weave traffic. Returns none if `nft` is missing or has no JSON
-/// support.
-pub async fn find(nl: &Netlink, traffic: &AcceptedTraffic) -> Vec<BlockingChain> {
-    let Some(rules) = list(nl).await else {
-        return Vec::new();
-    };
-    // If the lookup fails, skip routed traffic and still check the rest.
-    let routes = ForwardedNetworks::find(nl, traffic)
-        .await
-        .unwrap_or_default();
-    Ruleset::read(&rules).blocking_chains(traffic, &routes)
+/// Returns the chains that drop weave traffic.
+///
+/// # Errors
+/// If the rules or the routes cannot be listed.
+pub async fn find(nl: &Netlink, traffic: &AcceptedTraffic) -> Result<Vec<BlockingChain>, NetError> {
+    let rules = list(nl).await?;
+    let routes = ForwardedNetworks::find(nl, traffic).await?;
+    Ok(Ruleset::read(&rules).blocking_chains(traffic, &routes))
 }
 
-async fn list(nl: &Netlink) -> Option<Value> {
-    let listed = nft::run_program(nl.ns(), "nft", &["-j", "list", "ruleset"], String::new()).await;
-    serde_json::from_str(&listed.ok()?).ok()
+/// Returns all rules; none on a host without `nft`.
+async fn list(nl: &Netlink) -> Result<Value, NetError> {
+    match nft::run_program(nl.ns(), "nft", &["-j", "list", "ruleset"], String::new()).await {
+        Err(NetError::NoProgram(_)) => Ok(Value::Null),
+        listed => serde_json::from_str(&listed?)
+            .map_err(|error| NetError::kernel("read the rules of nftables", error)),
+    }
 }
 
 /// Returns the chains with a rule that mentions this port and acts on individual packets, for
 /// example by rate-limiting, logging, queueing or classifying them.
-pub async fn watching(nl: &Netlink, port: u16) -> BTreeSet<String> {
-    let rules = list(nl).await.unwrap_or_default();
-
-    Ruleset::read(&rules)
+///
+/// # Errors
+/// If the rules cannot be listed.
+pub async fn watching(nl: &Netlink, port: u16) -> Result<BTreeSet<String>, NetError> {
+    let rules = list(nl).await?;
+    let chains = Ruleset::read(&rules)
         .rules
         .into_iter()
         .filter(|(_, rules)| rules.iter().any(|rule| watches_port(rule, port)))
-        .map(|(name, _)| name.join(" "))
-        .collect()
+        .map(|(name, _)| name.join(" "));
+    Ok(chains.collect())
 }
 
 fn watches_port(rule: &[Value], port: u16) -> bool {

@@ -51,7 +51,9 @@ impl EncryptedVxlan {
     /// without IPsec, so that it would refuse the rules.
     #[must_use]
     pub fn outside(trusted: TrustedSubnets) -> Option<Self> {
-        let has_ipsec = Path::new("/proc/sys/net/core/xfrm_acq_expires").exists();
+        let has_ipsec = Path::new("/proc/sys/net/core/xfrm_acq_expires")
+            .try_exists()
+            .unwrap_or(true);
         has_ipsec.then_some(Self {
             trusted,
             neighbours: BTreeSet::new(),

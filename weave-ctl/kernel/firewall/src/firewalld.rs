@@ -22,6 +22,10 @@ const TRUSTED: &str = "trusted";
 /// With firewalld's iptables back end neither exists, and the rules of [`crate::iptables`] suffice.
 pub(super) const ZONE_CHAINS: [&str; 2] = ["filter_FORWARD_ZONES", "filter_FORWARD_POLICIES"];
 const PERMANENT: &str = "--permanent";
+/// Exit code of `firewall-cmd` for an interface that is in no zone.
+const NO_ZONE: i32 = 2;
+/// Exit code of `firewall-cmd` for a zone or policy that exists already.
+const NAME_CONFLICT: i32 = 26;
 
 /// Adds the bridge to a zone that accepts all traffic, if firewalld runs and the bridge is in no
 /// zone. Returns whether the bridge was added.
@@ -29,16 +33,15 @@ const PERMANENT: &str = "--permanent";
 /// # Errors
 /// If `firewall-cmd` fails.
 pub async fn add_bridge(ns: &Netns, bridge: &str) -> Result<bool, NetError> {
-    // Check the nftables rules first: that takes a millisecond, while `firewall-cmd` takes a
-    // second.
-    let Some(rules) = zone_rules(ns).await else {
+    // Check the nftables rules first: that takes milliseconds, and `firewall-cmd` a second.
+    let Some(rules) = zone_rules(ns).await? else {
         return Ok(false);
     };
     if rules.contains(&format!("iifname \"{bridge}\" ")) {
         return Ok(false);
     }
 
-    let runtime = match zone(ns, &[PERMANENT], bridge).await {
+    let runtime = match zone(ns, &[PERMANENT], bridge).await? {
         // The administrator has assigned another zone in the permanent configuration.
         Some(zone) if zone != ZONE => zone,
         _ => {
@@ -70,15 +73,15 @@ pub async fn add_bridge(ns: &Netns, bridge: &str) -> Result<bool, NetError> {
 /// # Errors
 /// If `firewall-cmd` fails.
 pub(crate) async fn remove_bridge(ns: &Netns, bridge: &str) -> Result<(), NetError> {
-    if zone_rules(ns).await.is_none() {
+    if zone_rules(ns).await?.is_none() {
         return Ok(());
     }
-    let chosen = zone(ns, &[PERMANENT], bridge).await;
+    let chosen = zone(ns, &[PERMANENT], bridge).await?;
     if chosen.as_ref().is_some_and(|zone| zone != ZONE) {
         return Ok(());
     }
 
-    let runtime = zone(ns, &[], bridge).await;
+    let runtime = zone(ns, &[], bridge).await?;
     if let Some(zone) = runtime.filter(|zone| [ZONE, TRUSTED].contains(&zone.as_str())) {
         let change = [
             format!("--zone={zone}"),
@@ -102,13 +105,17 @@ pub(crate) async fn remove_bridge(ns: &Netns, bridge: &str) -> Result<(), NetErr
     }
 }
 
-async fn zone_rules(ns: &Netns) -> Option<String> {
-    for chain in ZONE_CHAINS {
-        if let Some(rules) = nft::list(ns, "inet", "firewalld", Some(chain)).await {
-            return Some(rules);
-        }
-    }
-    None
+/// Returns the rules that select a zone; `None` if firewalld doesn't run with nftables.
+async fn zone_rules(ns: &Netns) -> Result<Option<String>, NetError> {
+    let table = nft::list(ns, "inet", "firewalld")
+        .await?
+        .unwrap_or_default();
+    let chain = ZONE_CHAINS
+        .into_iter()
+        .find_map(|chain| table.split_once(&format!("\tchain {chain} {{")));
+    Ok(chain
+        .and_then(|(_, rest)| rest.split("\n\t}").next())
+        .map(str::to_owned))
 }
 
 /// Adds the zone and the policy of weave to the permanent configuration, which takes effect with
@@ -130,8 +137,7 @@ async fn add_zone(ns: &Netns, bridge: &str) -> Result<(), NetError> {
         let words: Vec<&str> = words.into_iter().filter(|word| !word.is_empty()).collect();
         match command(ns, &words).await {
             // The zone or the policy exists already.
-            Err(NetError::Kernel { source, .. })
-                if source.to_string().contains("NAME_CONFLICT") => {}
+            Err(error) if nft::exit_code(&error) == Some(NAME_CONFLICT) => {}
             done => done.map(drop)?,
         }
     }
@@ -141,10 +147,15 @@ async fn add_zone(ns: &Netns, bridge: &str) -> Result<(), NetError> {
 
 /// Returns the zone of an interface; with [`PERMANENT`] in `options`, the zone after the next
 /// reload.
-async fn zone(ns: &Netns, options: &[&str], interface: &str) -> Option<String> {
+async fn zone(ns: &Netns, options: &[&str], interface: &str) -> Result<Option<String>, NetError> {
     let query = format!("--get-zone-of-interface={interface}");
-    let zone = command(ns, &[options, &[&query]].concat()).await.ok()?;
-    Some(zone.trim().to_owned())
+    match command(ns, &[options, &[&query]].concat()).await {
+        Ok(zone) => Ok(Some(zone.trim().to_owned())),
+        Err(error) if nft::exit_code(&error) == Some(NO_ZONE) => Ok(None),
+        // Without the program, weave cannot have assigned a zone.
+        Err(NetError::NoProgram(_)) => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 /// Returns whether the running configuration equals the permanent one, so that a reload is safe.

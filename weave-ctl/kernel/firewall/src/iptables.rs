@@ -6,9 +6,8 @@
 //! [`IptablesChains`] remembers what it has installed in each `FilterTable`, so that it can tell
 //! a repair from a first installation.
 
-use std::path::Path;
-
 use weave_netlink::{NetError, Netns};
+use weave_os::file::IfFound as _;
 use weave_types::text::Append as _;
 
 use crate::gateway::Use;
@@ -24,9 +23,6 @@ const EXPOSE: &str = "WEAVE-EXPOSE";
 /// Kubernetes' network policies.
 const WEAVE_NET_RULE: &str = "-A FORWARD -i weave -o weave -j ACCEPT";
 const CHAINS: [&str; 3] = [INPUT, FORWARD, EXPOSE];
-/// Parts of the messages with which `ip6tables` says that the kernel has no IPv6, or no IPv6
-/// `filter` table.
-const NO_TABLE: [&str; 2] = ["not supported", "does not exist"];
 /// Options that make iptables wait up to five seconds for its lock.
 const WAIT_FOR_LOCK: [&str; 2] = ["-w", "5"];
 
@@ -129,20 +125,21 @@ impl IptablesChains {
     }
 }
 
-/// Returns whether the legacy back end has a `filter` table. The kernel sends no notifications when
-/// its rules change.
+/// Returns whether the legacy back end may have a `filter` table. The kernel sends no notifications
+/// when its rules change.
 pub async fn has_legacy(ns: &Netns) -> bool {
-    legacy(ns, "ip").await || legacy(ns, "ip6").await
+    legacy(ns, "ip").await.unwrap_or(true) || legacy(ns, "ip6").await.unwrap_or(true)
 }
 
 /// Returns whether `/proc/net` lists a `filter` table of the legacy back end, for the family `ip`
 /// or `ip6`.
-async fn legacy(ns: &Netns, family: &str) -> bool {
-    let names = format!("{family}_tables_names");
-    let read =
-        ns.run(move || std::fs::read_to_string(Path::new("/proc/thread-self/net").join(names)));
-    let names = read.await.ok().and_then(Result::ok);
-    names.is_some_and(|names| names.lines().any(|name| name == "filter"))
+async fn legacy(ns: &Netns, family: &str) -> Result<bool, NetError> {
+    let path = format!("/proc/thread-self/net/{family}_tables_names");
+    let read = move || std::fs::read_to_string(path).if_found();
+    let names = ns
+        .try_run("list the tables of legacy iptables", read)
+        .await?;
+    Ok(names.is_some_and(|names| names.lines().any(|name| name == "filter")))
 }
 
 /// Removes the chains of weave and all jumps to them.
@@ -153,10 +150,10 @@ pub(crate) async fn clear(ns: &Netns) -> Result<(), NetError> {
     let mut failed = None;
     for table in TABLES {
         let cleared = async {
-            if let Some((programs, rules)) = table.rules(ns).await?
+            if let Some(rules) = table.rules(ns).await?
                 && let Some(script) = rules.removal_script()
             {
-                restore(ns, programs.restore, script).await?;
+                restore(ns, table.programs.restore, script).await?;
             }
             Ok(())
         };
@@ -191,7 +188,7 @@ impl FilterTable {
         installed: &mut Option<InstalledChains>,
     ) -> Result<bool, NetError> {
         let previous = installed.take();
-        let Some((programs, rules)) = self.rules(ns).await? else {
+        let Some(rules) = self.rules(ns).await? else {
             return Ok(false);
         };
         let jumps = rules.jumps();
@@ -224,30 +221,24 @@ impl FilterTable {
         }
 
         let script = format!("*filter\n{chains}{missing}COMMIT\n");
-        restore(ns, programs.restore, script).await?;
+        restore(ns, self.programs.restore, script).await?;
 
         let now = self.rules(ns).await?;
         *installed = Some(InstalledChains {
             script: chains,
-            listed_rules: now
-                .map(|(_, rules)| rules.weave_rules())
-                .unwrap_or_default(),
+            listed_rules: now.map(|rules| rules.weave_rules()).unwrap_or_default(),
         });
 
         // The change counts as a repair only if the same rules had been installed before.
         Ok(known.is_some())
     }
 
-    /// Returns all rules of the table and the programs that access it; `None` if the table is not
-    /// in use.
-    async fn rules(
-        &self,
-        ns: &Netns,
-    ) -> Result<Option<(IptablesPrograms, IptablesListing)>, NetError> {
+    /// Returns all rules of the table; `None` if it is not in use.
+    async fn rules(&self, ns: &Netns) -> Result<Option<IptablesListing>, NetError> {
         let family = nft::family(self.ipv6);
         let is_missing = if self.legacy {
             // Ask `/proc` instead of iptables, because listing a legacy table would create it.
-            !legacy(ns, family).await
+            !legacy(ns, family).await?
         } else {
             nft::lacks_table(ns, family, "filter").await
         };
@@ -255,40 +246,10 @@ impl FilterTable {
             return Ok(None);
         }
 
-        let (programs, listed) = match self.programs.list_rules(ns).await {
-            Err(NetError::NoProgram(_)) => {
-                // Some distributions ship only the programs without a suffix, which may use either
-                // back end. Use them if their version shows the back end of this table.
-                let (list_program, restore) = if self.ipv6 {
-                    ("ip6tables", "ip6tables-restore")
-                } else {
-                    ("iptables", "iptables-restore")
-                };
-                let plain = IptablesPrograms {
-                    list: list_program,
-                    restore,
-                };
-                let version = nft::run_program(ns, plain.list, &["-V"], String::new()).await;
-                match version {
-                    Ok(version) if version.contains("nf_tables") != self.legacy => {
-                        (plain, plain.list_rules(ns).await)
-                    }
-                    _ if self.legacy => return Err(NetError::NoProgram(self.programs.list)),
-                    // Without the program no rules of iptables can exist.
-                    _ => return Ok(None),
-                }
-            }
-            listed => (self.programs, listed),
-        };
-
-        match listed {
-            Ok(listed) => Ok(Some((programs, IptablesListing(listed)))),
-            // The kernel has no IPv6, or no IPv6 `filter` table.
-            Err(error)
-                if self.ipv6 && NO_TABLE.iter().any(|text| error.to_string().contains(text)) =>
-            {
-                Ok(None)
-            }
+        match self.programs.list_rules(ns).await {
+            Ok(listed) => Ok(Some(IptablesListing(listed))),
+            // Without the program, the table was written with `nft`.
+            Err(NetError::NoProgram(_)) if !self.legacy => Ok(None),
             // The table contains rules that only `nft` can read, so leave it alone.
             // `blocking_chains` reports it if it drops weave's traffic.
             Err(NetError::Kernel { source, .. }) if source.to_string().contains("incompatible") => {
@@ -544,7 +505,7 @@ mod tests {
             restore(&ns, programs.restore, FIREWALL.to_owned())
                 .await
                 .unwrap();
-            let listed = || async { table.rules(&ns).await.unwrap().unwrap().1.0 };
+            let listed = || async { table.rules(&ns).await.unwrap().unwrap().0 };
             let before = listed().await;
             restore(&ns, programs.restore, WEAVE_NET_RULES.to_owned())
                 .await
@@ -644,7 +605,7 @@ mod tests {
         assert!(!outcome.unwrap());
         assert!(!has_legacy(&ns).await);
         let rules = nft::run_program(&ns, "nft", &["list", "ruleset"], String::new()).await;
-        assert_eq!(rules.unwrap_or_default(), "");
+        assert_eq!(rules.unwrap(), "");
         clear(&ns).await.unwrap();
     }
 

@@ -129,10 +129,13 @@ async fn find_external(nl: &Netlink, links: &[Link], bridge: &str) -> ExternalIn
 }
 
 /// Returns the table in the format of `nft list`, with packet counters and without the refused
-/// senders; `None` if the table or `nft` is missing.
-pub async fn list(ns: &Netns) -> Option<String> {
-    let shown = nft::list(ns, FAMILY, TABLE, None).await?;
-    Some(refused::without_sets(&shown))
+/// senders; `None` if the table is missing.
+///
+/// # Errors
+/// If the table may exist, and cannot be listed.
+pub async fn list(ns: &Netns) -> Result<Option<String>, NetError> {
+    let shown = nft::list(ns, FAMILY, TABLE).await?;
+    Ok(shown.as_deref().map(refused::without_sets))
 }
 
 /// Returns the number of dropped packets from the output of [`list`] with counters.
@@ -674,7 +677,7 @@ mod tests {
                 nft::run_script(nl.ns(), script.clone()).await.unwrap();
             }
 
-            let shown = list(nl.ns()).await.unwrap();
+            let shown = list(nl.ns()).await.unwrap().unwrap();
             assert_eq!(
                 shown.matches("ip6 saddr fd00::/64").count(),
                 if behind.is_empty() { 0 } else { 3 },
@@ -705,6 +708,6 @@ mod tests {
 
         clear(nl.ns()).await.unwrap();
         clear(nl.ns()).await.unwrap();
-        assert_eq!(list(nl.ns()).await, None);
+        assert_eq!(list(nl.ns()).await.unwrap(), None);
     }
 }

@@ -7,13 +7,13 @@
 
 use std::io::{self, ErrorKind};
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use libc::NETLINK_NETFILTER;
 use netlink_sys::Socket;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use parking_lot::Mutex;
+
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 use weave_netlink::{NetError, Netns, nfnetlink};
@@ -22,15 +22,6 @@ use weave_process::time_limit;
 /// Time limit of one run of a program. Listing the rules of thousands of Kubernetes Services takes
 /// several seconds.
 const TIME_LIMIT: Duration = Duration::from_secs(30);
-/// Time limit that applies for a while after a program has reached [`TIME_LIMIT`]. The programs
-/// share the kernel's locks, so the next ones would probably hang too, and the daemon runs a dozen
-/// of them at startup.
-const SHORT_LIMIT: Duration = Duration::from_secs(3);
-/// How long `SHORT_LIMIT` applies.
-const SHORT_LIMIT_LASTS: Duration = Duration::from_secs(60);
-
-/// When a program last reached [`TIME_LIMIT`].
-static HUNG_AT: Mutex<Option<Instant>> = Mutex::new(None);
 
 /// Families of nftables, with their multicast addresses.
 pub(crate) const FAMILIES: [(&str, &str); 2] = [("ip", "224.0.0.0/4"), ("ip6", "ff00::/8")];
@@ -74,44 +65,43 @@ pub(crate) async fn run_program(
     })
 }
 
-/// Returns a table, or one of its chains, in the format of `nft list`; `None` if it or `nft` is
-/// missing.
-pub async fn list(
+/// Returns a table in the format of `nft list`; `None` if it doesn't exist.
+pub(crate) async fn list(
     ns: &Netns,
     family: &'static str,
     table: &'static str,
-    chain: Option<&str>,
-) -> Option<String> {
-    if lacks_table(ns, family, table).await {
-        return None;
+) -> Result<Option<String>, NetError> {
+    if !has_table(ns, family, table).await? {
+        return Ok(None);
     }
 
-    let args: &[&str] = match chain {
-        Some(chain) => &["list", "chain", family, table, chain],
-        None => &["list", "table", family, table],
-    };
-    run_program(ns, "nft", args, String::new()).await.ok()
+    let args = ["list", "table", family, table];
+    run_program(ns, "nft", &args, String::new()).await.map(Some)
 }
 
-/// Returns true if the namespace certainly has no such table. This asks the kernel directly, which
-/// is much faster than starting `nft` for an optional table that most hosts don't have.
+/// Returns true if the namespace certainly has no such table.
 pub async fn lacks_table(ns: &Netns, family: &'static str, table: &'static str) -> bool {
-    matches!(
-        ns.run(move || is_missing(family, table)).await,
-        Ok(Ok(true))
-    )
+    matches!(has_table(ns, family, table).await, Ok(false))
 }
 
-/// Returns true if the namespace certainly has such a table.
-pub async fn has_table(ns: &Netns, family: &'static str, table: &'static str) -> bool {
-    matches!(
-        ns.run(move || is_missing(family, table)).await,
-        Ok(Ok(false))
-    )
+/// Returns whether the namespace has such a table. This asks the kernel directly, which is much
+/// faster than starting `nft` for an optional table that most hosts don't have.
+///
+/// # Errors
+/// If the namespace cannot be entered, or the kernel doesn't answer.
+pub async fn has_table(
+    ns: &Netns,
+    family: &'static str,
+    table: &'static str,
+) -> Result<bool, NetError> {
+    ns.try_run("look for a table of nftables", move || {
+        has_table_here(family, table)
+    })
+    .await
 }
 
-/// Returns whether the calling thread's namespace has no such table.
-fn is_missing(family: &str, table: &str) -> io::Result<bool> {
+/// Like [`has_table`], for the calling thread's namespace.
+fn has_table_here(family: &str, table: &str) -> io::Result<bool> {
     let family = match family {
         "ip" => libc::NFPROTO_IPV4,
         "ip6" => libc::NFPROTO_IPV6,
@@ -120,11 +110,20 @@ fn is_missing(family: &str, table: &str) -> io::Result<bool> {
         _ => return Err(ErrorKind::InvalidInput.into()),
     };
 
-    Ok(!nfnetlink::has_table(
-        &Socket::new(NETLINK_NETFILTER)?,
-        family as u8,
-        table,
-    )?)
+    let found = Socket::new(NETLINK_NETFILTER)
+        .and_then(|socket| nfnetlink::has_table(&socket, family as u8, table));
+    match found {
+        // The kernel has no netlink interface to netfilter, or no nftables.
+        Err(error)
+            if matches!(
+                error.raw_os_error(),
+                Some(libc::EPROTONOSUPPORT | libc::EINVAL)
+            ) =>
+        {
+            Ok(false)
+        }
+        found => found,
+    }
 }
 
 /// Deletes a table, whether or not it exists.
@@ -182,43 +181,47 @@ async fn output(program: &str, mut child: Child, input: &str) -> io::Result<Stri
     let group = child.id().map(|id| Pid::from_raw(id.cast_signed()));
     let stdin = child.stdin.take();
     let write = async {
-        // Ignore write errors: a program that exits early explains why on its standard error.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "a program that exits early explains why on its standard error"
+        )]
         let _ = stdin?.write_all(input.as_bytes()).await;
         Some(())
     };
     let mut run = std::pin::pin!(async { tokio::join!(write, child.wait_with_output()).1 });
 
-    let is_hurried = HUNG_AT
-        .lock()
-        .is_some_and(|at| at.elapsed() < SHORT_LIMIT_LASTS);
-    let limit = if is_hurried {
-        SHORT_LIMIT
-    } else {
-        Duration::MAX
-    };
-    let out = match tokio::time::timeout(limit, time_limit::within(TIME_LIMIT, program, &mut run))
+    let out = time_limit::within(TIME_LIMIT, program, &mut run)
         .await
-    {
-        Ok(Ok(out)) => Ok(out),
-        Ok(Err(late)) => {
-            *HUNG_AT.lock() = Some(Instant::now());
-            Err(late.to_string())
-        }
-        Err(_) => Err(format!("{program} does not answer")),
-    };
-
-    let out = out.map_err(|why| {
-        // The child has not been reaped yet, so its ID cannot have been reused by another process.
-        let _ = group.map(|group| killpg(group, Signal::SIGKILL));
-        io::Error::new(ErrorKind::TimedOut, why)
-    })??;
+        .map_err(|late| {
+            // The child has not been reaped yet, so its ID cannot have been reused by another process.
+            if let Some(Err(error)) = group.map(|group| killpg(group, Signal::SIGKILL)) {
+                tracing::warn!(%error, program, "cannot kill a program that hangs");
+            }
+            io::Error::new(ErrorKind::TimedOut, late)
+        })??;
 
     if out.status.success() {
         return Ok(String::from_utf8_lossy(&out.stdout).into_owned());
     }
-    Err(io::Error::other(
-        String::from_utf8_lossy(&out.stderr).trim().to_owned(),
-    ))
+    Err(io::Error::other(ProgramFailure {
+        code: out.status.code(),
+        message: String::from_utf8_lossy(&out.stderr).trim().to_owned(),
+    }))
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+struct ProgramFailure {
+    code: Option<i32>,
+    message: String,
+}
+
+/// Returns the exit code of the program that has failed in [`run_program`].
+pub(crate) fn exit_code(error: &NetError) -> Option<i32> {
+    let NetError::Kernel { source, .. } = error else {
+        return None;
+    };
+    source.get_ref()?.downcast_ref::<ProgramFailure>()?.code
 }
 
 #[cfg(test)]
@@ -233,18 +236,12 @@ mod tests {
         let nl = new_host().await;
 
         for family in ["ip", "ip6", "inet"] {
-            assert!(
-                nl.ns()
-                    .run(|| is_missing(family, "t"))
-                    .await
-                    .unwrap()
-                    .unwrap()
-            );
+            assert!(!has_table(nl.ns(), family, "t").await.unwrap());
 
             run_script(nl.ns(), format!("add table {family} t"))
                 .await
                 .unwrap();
-            assert!(list(nl.ns(), family, "t", None).await.is_some());
+            assert!(list(nl.ns(), family, "t").await.unwrap().is_some());
         }
     }
 }

@@ -137,9 +137,15 @@ impl WeaveNetInstallation<'_> {
             }
         }
 
-        let names = run_program(ns, "ipset", &["list", "-name"], String::new())
-            .await
-            .unwrap_or_default();
+        let names = match run_program(ns, "ipset", &["list", "-name"], String::new()).await {
+            Ok(names) => names,
+            Err(NetError::NoProgram(_)) => return Ok(()),
+            // The kernel may have no ipsets. Without their rules they have no effect anyway.
+            Err(error) => {
+                tracing::warn!(%error, "cannot look for the ipsets of Weave Net");
+                return Ok(());
+            }
+        };
         let sets = names.lines().filter(|name| {
             (self.is_kubernetes && name.starts_with("weave-")) || *name == "weaver-no-masq-local"
         });
@@ -203,6 +209,18 @@ impl WeaveNetInstallation<'_> {
     }
 }
 
+/// Returns input for `iptables-restore` that empties Weave Net's IPsec chains in one table of the
+/// output of `iptables-save`; `None` if it has none.
+fn ipsec_script(saved: &str) -> Option<String> {
+    let table = saved.lines().find_map(|line| line.strip_prefix('*'))?;
+    let flushes: String = ["WEAVE-IPSEC-IN", "WEAVE-IPSEC-OUT"]
+        .into_iter()
+        .filter(|chain| saved.contains(&format!("\n:{chain} ")))
+        .map(|chain| format!("-F {chain}\n"))
+        .collect();
+    (!flushes.is_empty()).then(|| format!("*{table}\n{flushes}COMMIT\n"))
+}
+
 /// Removes the IPsec settings that Weave Net 2 has left, which would block the encrypted fast path.
 /// Its datapath must be deleted first, because it would otherwise continue to send, without
 /// encryption.
@@ -210,20 +228,11 @@ impl WeaveNetInstallation<'_> {
 /// # Errors
 /// If the kernel refuses to remove the states or policies.
 pub async fn remove_ipsec(ns: &Netns) -> Result<(), NetError> {
-    let mut programs = vec!["iptables-nft"];
-    // Run the legacy program only if its tables exist, because it would otherwise create them.
-    if iptables::has_legacy(ns).await {
-        programs.extend(["iptables-legacy", "iptables"]);
-    }
-
-    for program in programs {
-        for (table, chain) in [
-            ("filter", "WEAVE-IPSEC-IN"),
-            ("mangle", "WEAVE-IPSEC-IN"),
-            ("mangle", "WEAVE-IPSEC-OUT"),
-        ] {
-            let flush = ["-w", "5", "-t", table, "-F", chain];
-            let _usually_absent = run_program(ns, program, &flush, String::new()).await;
+    for (save, restore) in PROGRAMS {
+        let saved = list(ns, save).await?;
+        let script: String = saved.split("COMMIT\n").filter_map(ipsec_script).collect();
+        if !script.is_empty() {
+            iptables::restore(ns, restore, script).await?;
         }
     }
 

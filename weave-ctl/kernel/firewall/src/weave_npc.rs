@@ -33,15 +33,23 @@ pub struct NpcRules {
 }
 
 impl NpcRules {
-    /// Reads the rules and sets. Whatever cannot be read counts as missing.
-    pub async fn read(ns: &Netns) -> Self {
+    /// Reads the rules and sets.
+    ///
+    /// # Errors
+    /// If the rules cannot be listed, or the controller is active and its sets cannot.
+    pub async fn read(ns: &Netns) -> Result<Self, NetError> {
         let mut rules = String::new();
         for (save, _) in PROGRAMS {
-            rules += &list(ns, save).await.unwrap_or_default();
+            rules += &list(ns, save).await?;
         }
 
-        let sets = run_program(ns, "ipset", &["save"], String::new()).await;
-        Self::parse(rules, &sets.unwrap_or_default())
+        // A host without the controller may have no ipsets at all.
+        let without_sets = Self::parse(rules, "");
+        if !without_sets.are_active() {
+            return Ok(without_sets);
+        }
+        let sets = run_program(ns, "ipset", &["save"], String::new()).await?;
+        Ok(Self::parse(without_sets.rules, &sets))
     }
 
     /// Parses the output of `ipset save`, and stores it with the output of `iptables-save`.

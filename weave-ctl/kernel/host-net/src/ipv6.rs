@@ -53,8 +53,11 @@ pub fn range_of(bridge: &Link) -> Option<Ipv6Range> {
 }
 
 /// Returns the IPv6 range of the named bridge, or `None` if it has no range or doesn't exist.
-pub async fn range(nl: &Netlink, bridge: &str) -> Option<Ipv6Range> {
-    range_of(&nl.find_link(bridge).await.ok()??)
+///
+/// # Errors
+/// If the kernel does not list the bridge.
+pub async fn range(nl: &Netlink, bridge: &str) -> Result<Option<Ipv6Range>, NetError> {
+    Ok(nl.find_link(bridge).await?.as_ref().and_then(range_of))
 }
 
 /// Returns the given addresses, followed by the IPv6 addresses derived from them.
@@ -88,11 +91,10 @@ pub async fn store_range(
 }
 
 /// Returns whether the kernel supports IPv6. It may have been built without IPv6, or booted with
-/// `ipv6.disable=1`.
+/// `ipv6.disable=1`. In doubt it does, so that no rules for IPv6 are left out.
 pub async fn is_supported(ns: &Netns) -> bool {
-    ns.run(|| Path::new("/proc/sys/net/ipv6/conf").exists())
-        .await
-        .unwrap_or(false)
+    let found = ns.run(|| Path::new("/proc/sys/net/ipv6/conf").try_exists());
+    !matches!(found.await, Ok(Ok(false)))
 }
 
 /// Returns the IPv6 sysctls to apply to a container's interface before it is brought up. They

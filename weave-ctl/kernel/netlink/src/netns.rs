@@ -13,6 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 
+use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::sched::{CloneFlags, setns};
 use tokio::sync::oneshot;
@@ -69,21 +70,11 @@ impl Netns {
     /// # Errors
     /// [`NetError::NoNamespace`] if the file cannot be opened, or is not a network namespace.
     pub fn open(path: &Path) -> Result<Self, NetError> {
-        let missing = |source| NetError::NoNamespace {
+        let opened = File::open(path).and_then(Self::from_file);
+        opened.map_err(|source| NetError::NoNamespace {
             path: path.display().to_string(),
             source,
-        };
-        let file = File::open(path).map_err(missing)?;
-
-        // SAFETY: the request takes no argument, and the descriptor is open for the whole call.
-        let kind = unsafe { libc::ioctl(file.as_raw_fd(), libc::NS_GET_NSTYPE) };
-        if kind != libc::CLONE_NEWNET {
-            return Err(missing(io::Error::other(
-                "the file is not a network namespace",
-            )));
-        }
-
-        Self::from_file(file).map_err(missing)
+        })
     }
 
     /// Opens a namespace file at `path` as another process sees it. `root` is that process's root
@@ -92,25 +83,31 @@ impl Netns {
     /// # Errors
     /// [`NetError::NoNamespace`] if the file cannot be opened, or is not a network namespace.
     pub fn open_below(root: &Path, path: &str) -> Result<Self, NetError> {
+        let missing = |source| NetError::NoNamespace {
+            path: path.to_owned(),
+            source,
+        };
+
         // Absolute symbolic links, such as /var/run, must also resolve within that root.
         let how = OpenHow::new()
-            .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
+            .flags(OFlag::O_RDONLY | OFlag::O_CLOEXEC)
             .resolve(ResolveFlag::RESOLVE_IN_ROOT);
-        let found = File::open(root)
-            .ok()
-            .and_then(|root| openat2(root, path, how).ok());
-
-        let inside = match &found {
-            Some(file) => format!("/proc/self/fd/{}", file.as_raw_fd()).into(),
-            // `openat2` refuses to follow the magic links in /proc/PID/ns, so fall back to
-            // joining the paths.
-            None => root.join(path.trim_start_matches('/')),
+        let file = match openat2(File::open(root).map_err(missing)?, path, how) {
+            // The path leads through a magic link, such as /proc/PID/ns/net. `openat2` doesn't
+            // follow those, and their target does not depend on a root.
+            Err(Errno::EXDEV) => File::open(root.join(path.trim_start_matches('/'))),
+            opened => opened.map(File::from).map_err(io::Error::from),
         };
-        // If the process's root is inaccessible, try the same path in our own mount namespace.
-        Self::open(&inside).or_else(|_| Self::open(Path::new(path)))
+        file.and_then(Self::from_file).map_err(missing)
     }
 
     fn from_file(file: File) -> io::Result<Self> {
+        // SAFETY: the request takes no argument, and the descriptor is open for the whole call.
+        let kind = unsafe { libc::ioctl(file.as_raw_fd(), libc::NS_GET_NSTYPE) };
+        if kind != libc::CLONE_NEWNET {
+            return Err(io::Error::other("the file is not a network namespace"));
+        }
+
         let id = NetnsId::of(&file.metadata()?);
         Ok(Self {
             file: Arc::new(file),
@@ -369,6 +366,18 @@ mod tests {
 
         for name in ["", "..", "a/b"] {
             assert!(Netns::named(name).is_err());
+        }
+    }
+
+    #[test]
+    fn a_path_is_opened_only_below_its_root() {
+        let path = "/proc/thread-self/ns/net";
+
+        let own = Netns::open_below(Path::new("/"), path).unwrap();
+        assert_eq!(own.id(), Netns::current().unwrap().id());
+
+        for root in ["/dev", "/nowhere"] {
+            assert!(Netns::open_below(Path::new(root), path).is_err(), "{root}");
         }
     }
 }

@@ -84,6 +84,7 @@ pub enum FindingCode {
     NotAMember,
     NotOnWeave,
     NotReady,
+    NotChecked,
     NotRepaired,
     NotRoot,
     NotSaved,

@@ -74,6 +74,8 @@ pub struct HostFacts {
     /// Firewall chains and tc filters of other programs that no longer see containers' packets,
     /// because weave bypasses the network stack.
     pub skipped: Vec<String>,
+    /// Parts of the host that could not be examined, each with the reason.
+    pub unchecked: Vec<(&'static str, String)>,
     /// Overlap of the allocation range with the host's routes.
     pub overlap: Option<RouteOverlap>,
     /// Overlap of the containers' IPv6 prefix with the host's routes.
@@ -171,7 +173,7 @@ pub enum PortRules {
     /// Unknown, because no daemon runs or root is needed.
     #[default]
     Unknown,
-    /// The firewall's rules could not be listed in time. The string is the reason.
+    /// The firewall's rules could not be listed. The string is the reason.
     Unchecked(String),
     Absent,
     /// The table exists and has dropped this number of packets.

@@ -168,7 +168,7 @@ fn port_rules(rules: &PortRules) -> Option<Finding> {
         PortRules::Unknown | PortRules::Dropped(0) => None,
         PortRules::Unchecked(why) => Some(
             Finding::warning(FindingCode::FirewallUnchecked, format!("the firewall was not checked: {why}"))
-                .why("the daemon cannot change or repair its rules while the program hangs")
+                .why("the daemon cannot change or repair its rules while the program hangs or fails")
                 .run("nft list ruleset, to see whether it answers now"),
         ),
         PortRules::Absent => Some(
@@ -414,4 +414,16 @@ fn detached_programs(facts: &HostFacts, found: &mut Vec<Finding>) {
 /// attaches its program when the interface is added to the bridge.
 pub(super) fn is_container(port: &str) -> bool {
     port.starts_with(weave_host_net::bridge::HOST_END)
+}
+
+/// Reports the checks that could not be made, so that their silence is not taken for health.
+pub(crate) fn unchecked(facts: &HostFacts) -> impl Iterator<Item = Finding> {
+    facts.unchecked.iter().map(|(what, why)| {
+        Finding::warning(
+            FindingCode::NotChecked,
+            format!("{what} could not be checked: {why}"),
+        )
+        .why("a fault there would go unnoticed")
+        .run("weave doctor, once that cause is removed")
+    })
 }

@@ -81,6 +81,7 @@ impl<'a> CheckInput<'a> {
 pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
     let mut found = daemon::check(report, facts);
     found.extend(host::check(report, facts));
+    found.extend(host::unchecked(facts));
 
     if let Some(report) = report {
         let view = CheckInput::new(report, facts);

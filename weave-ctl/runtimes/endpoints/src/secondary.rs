@@ -77,7 +77,7 @@ impl EndpointsState {
             self.control.host.release_secondary_port(port).await?;
         }
 
-        if container_guard::exists(&ns).await {
+        if container_guard::exists(&ns).await? {
             container_guard::remove(&ns).await?;
         }
 
@@ -89,7 +89,7 @@ impl EndpointsState {
     pub(crate) async fn remove_stale_guard(&self, record: &Record, ns: &Netns) {
         // Check for the guard before checking the rules. A new rule is enforced before its guard is
         // written, so this order never removes the guard of a rule that was just added.
-        if !container_guard::exists(ns).await {
+        if !matches!(container_guard::exists(ns).await, Ok(true)) {
             return;
         }
 

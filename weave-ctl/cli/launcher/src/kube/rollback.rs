@@ -145,7 +145,7 @@ impl NodeRollback<'_> {
 
         let mut policies = self.api.network_policies().await?;
         policies.retain(|policy| !policy.has_named_port());
-        let rules = NpcRules::read(self.nl.ns()).await;
+        let rules = NpcRules::read(self.nl.ns()).await?;
         let has_caught_up = weave_net.is_ready() && isolates_all(&rules, &pods, &policies);
         if !has_caught_up {
             return Ok(RollbackProgress::Waiting);

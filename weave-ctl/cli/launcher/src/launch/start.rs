@@ -629,15 +629,20 @@ async fn warn_no_fast_path(options: &LaunchOptions, client: &DaemonClient) {
 
 /// Warns about firewall tables of other programs that block containers. Weave does not change them.
 async fn warn_blocking_chains(options: &LaunchOptions) {
-    let Ok(nl) = Netlink::current().await else {
-        return;
+    let found = async {
+        let nl = Netlink::current().await?;
+        let mut traffic = options.traffic();
+        traffic.set_dns_bridges(&nl.links().await?, &options.config.docker_bridge);
+        blocking_chains::find(&nl, &traffic).await
     };
 
-    let links = nl.links().await.unwrap_or_default();
-    let mut traffic = options.traffic();
-    traffic.set_dns_bridges(&links, &options.config.docker_bridge);
-    for chain in blocking_chains::find(&nl, &traffic).await {
-        note(&format!("WARNING: {chain}"));
+    match found.await {
+        Ok(chains) => {
+            for chain in chains {
+                note(&format!("WARNING: {chain}"));
+            }
+        }
+        Err(error) => note(&format!("WARNING: the firewall was not checked: {error}")),
     }
 }
 

@@ -63,7 +63,12 @@ impl NpcTakeover<'_> {
     /// # Errors
     /// If the daemon stops.
     pub(super) async fn delay_readiness(&self) -> Result<(), RequestError> {
-        if !self.enforces_policies || !NpcRules::read(self.host.netlink().ns()).await.are_active() {
+        if !self.enforces_policies {
+            return Ok(());
+        }
+        // Rules that cannot be read may be active.
+        let rules = NpcRules::read(self.host.netlink().ns()).await;
+        if rules.is_ok_and(|rules| !rules.are_active()) {
             return Ok(());
         }
 
@@ -81,8 +86,6 @@ impl NpcTakeover<'_> {
     /// # Errors
     /// If the daemon stops.
     pub(super) async fn remove_old_rules(&self) -> Result<(), RequestError> {
-        // This waits even if no rules of `weave-npc` were seen, because a failure to read them
-        // looks the same.
         while self.enforces_policies && self.obstacle().await?.is_some() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

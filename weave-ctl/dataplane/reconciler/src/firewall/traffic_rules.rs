@@ -62,8 +62,13 @@ impl TrafficRules {
         }
 
         let traffic = rules.state.lock().await.traffic.clone();
-        for obstacle in blocking_chains::find(nl, &traffic).await {
-            tracing::warn!(%obstacle, "the host's firewall blocks traffic");
+        match blocking_chains::find(nl, &traffic).await {
+            Ok(obstacles) => {
+                for obstacle in obstacles {
+                    tracing::warn!(%obstacle, "the host's firewall blocks traffic");
+                }
+            }
+            Err(error) => tracing::warn!(%error, "the host's firewall was not checked"),
         }
 
         rules

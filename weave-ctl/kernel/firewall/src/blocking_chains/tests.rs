@@ -58,7 +58,7 @@ async fn blocking_chains_are_found_and_the_remedy_works() {
         );
         nft::run_script(ns, script).await.unwrap();
 
-        let found = find(&nl, &traffic).await;
+        let found = find(&nl, &traffic).await.unwrap();
         assert_eq!(found.len(), usize::from(*drops), "{rules}: {found:?}");
 
         for blocking in found {
@@ -73,7 +73,7 @@ async fn blocking_chains_are_found_and_the_remedy_works() {
             nft::run_program(ns, "nft", &[args], String::new())
                 .await
                 .unwrap();
-            assert_eq!(find(&nl, &traffic).await, [], "{rules}");
+            assert_eq!(find(&nl, &traffic).await.unwrap(), [], "{rules}");
         }
     }
 }
@@ -94,7 +94,7 @@ async fn only_chains_of_other_programs_are_reported() {
         .await
         .unwrap();
 
-    let found = find(&nl, &traffic).await;
+    let found = find(&nl, &traffic).await.unwrap();
     assert_eq!(
         found
             .iter()
@@ -214,14 +214,14 @@ async fn check_routed(
         nft::run_script(ns, script).await.unwrap();
 
         forward("0").await;
-        let found = find(&nl, &traffic).await;
+        let found = find(&nl, &traffic).await.unwrap();
         assert!(
             found.iter().all(|blocking| !blocking.routed),
             "{rules}: {found:?}"
         );
 
         forward("1").await;
-        let found = find(&nl, &traffic).await;
+        let found = find(&nl, &traffic).await.unwrap();
         let routed: Vec<&BlockingChain> = found.iter().filter(|blocking| blocking.routed).collect();
         let directions: Vec<&str> = routed
             .iter()
@@ -242,7 +242,7 @@ async fn check_routed(
                 .await
                 .unwrap();
         }
-        assert_eq!(find(&nl, &traffic).await, [], "{rules}");
+        assert_eq!(find(&nl, &traffic).await.unwrap(), [], "{rules}");
     }
 }
 

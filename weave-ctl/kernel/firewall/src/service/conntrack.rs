@@ -6,10 +6,11 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use libc::NETLINK_NETFILTER;
-use netlink_packet_core::NLM_F_DUMP;
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_sys::Socket;
 use weave_netlink::raw_netlink::{self, find, find_array};
 use weave_netlink::{NetError, Netns};
+use weave_os::file::IfFound as _;
 
 use super::Protocol;
 use super::rules::Frontend;
@@ -93,7 +94,7 @@ pub(crate) fn sweep(mut is_stale: impl FnMut(TrackedFlow) -> bool) -> io::Result
     // A dump walks the table of all namespaces, so skip it if this namespace tracks nothing, as
     // most containers do.
     let count = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count");
-    if !count.is_ok_and(|count| count.trim() != "0") {
+    if count.if_found()?.is_none_or(|count| count.trim() == "0") {
         return Ok(());
     }
 
@@ -101,19 +102,17 @@ pub(crate) fn sweep(mut is_stale: impl FnMut(TrackedFlow) -> bool) -> io::Result
     let deleter = Socket::new(NETLINK_NETFILTER)?;
     let request = raw_netlink::request(IPCTNL_MSG_CT_GET, NLM_F_DUMP, 0, &ALL_FAMILIES);
 
-    let mut deleted = Ok(0);
+    let mut deleted = Ok(());
     raw_netlink::exchange(&lister, &request, |entry| {
         if deleted.is_ok() && flow(entry.body).is_some_and(&mut is_stale) {
-            // Send the dumped entry back to identify the flow to delete. Errors from the kernel,
-            // such as for a flow that has expired meanwhile, are ignored.
-            deleted = deleter.send(
-                &raw_netlink::request(IPCTNL_MSG_CT_DELETE, 0, 0, entry.body),
-                0,
-            );
+            // Send the dumped entry back to identify the flow. It may have expired meanwhile.
+            let request = raw_netlink::request(IPCTNL_MSG_CT_DELETE, NLM_F_ACK, 0, entry.body);
+            let reply = raw_netlink::exchange(&deleter, &request, |_| {});
+            deleted = raw_netlink::ignore_errno(reply, libc::ENOENT);
         }
     })?;
 
-    deleted.map(drop)
+    deleted
 }
 
 fn flow(entry: &[u8]) -> Option<TrackedFlow> {

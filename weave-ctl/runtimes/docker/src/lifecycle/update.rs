@@ -420,7 +420,8 @@ impl UpdateJob {
                 .any(|endpoint| endpoint.network != "none"),
             has_attachment,
             has_abandoned_guard,
-            is_unguarded_sandbox: found.is_sandbox() && !container_guard::exists(&opened.ns).await,
+            is_unguarded_sandbox: found.is_sandbox()
+                && !matches!(container_guard::exists(&opened.ns).await, Ok(true)),
         })
     }
 
