@@ -124,11 +124,15 @@ async fn warn_of_unknown_networks(names: &[String], env: &Env) -> Outcome {
 /// Warns if other hosts refuse the addresses, names or labels that a command has added. The command
 /// still succeeds, because they work on this host and an admin may grant them later.
 pub(crate) async fn warn_if_refused(env: &Env, is_added: impl Fn(&RefusedResource) -> bool) {
-    let report = within(READ_TIMEOUT, env.client().report()).await;
-    let cluster = report
-        .ok()
-        .and_then(|report| report.cluster)
-        .unwrap_or_default();
+    let cluster = match within(READ_TIMEOUT, env.client().report()).await {
+        Ok(report) => report.cluster.unwrap_or_default(),
+        Err(failure) => {
+            return note(&format!(
+                "WARNING: cannot tell whether other hosts accept this: {}",
+                failure.text
+            ));
+        }
+    };
 
     let added = cluster
         .refused

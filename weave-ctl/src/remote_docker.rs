@@ -4,13 +4,13 @@
 //! Weave Net ran its commands on that other machine (cli.md 1.1). weave always works on the local
 //! host, so it refuses to run instead of changing the wrong machine.
 
-use std::fs;
 use std::net::{ToSocketAddrs as _, UdpSocket};
 use std::path::Path;
+use std::{fs, io};
 
 use serde_json::Value;
 use weave_client::env::DockerEnv;
-use weave_os::file::read_json;
+use weave_os::file::{IfFound as _, read_json_if_present};
 
 use super::{Env, Outcome};
 
@@ -19,7 +19,7 @@ pub(super) fn check(env: &Env, command: &str) -> Outcome {
     if env.local {
         return Ok(());
     }
-    let Some(ConfiguredEndpoint { endpoint, setting }) = endpoint(env) else {
+    let Some(ConfiguredEndpoint { endpoint, setting }) = endpoint(env).map_err(|error| failure!("Cannot tell which machine Docker's context means: {error}\nFor this one: weave --local {command} ..."))? else {
         return Ok(());
     };
 
@@ -40,57 +40,71 @@ struct ConfiguredEndpoint {
 }
 
 /// Returns the endpoint that the `docker` command would use, unless that is the default.
-fn endpoint(env: &Env) -> Option<ConfiguredEndpoint> {
+fn endpoint(env: &Env) -> io::Result<Option<ConfiguredEndpoint>> {
     let docker = &env.docker;
 
     if let Some(name) = &docker.context_from_args {
         return from_context(docker, name);
     }
     if let Some(host) = &docker.host_from_args {
-        return Some(ConfiguredEndpoint {
+        return Ok(Some(ConfiguredEndpoint {
             endpoint: host.clone(),
             setting: "DOCKER_CLIENT_ARGS=-H ".to_owned(),
-        });
+        }));
     }
     if let Some(host) = &env.docker_host {
-        return Some(ConfiguredEndpoint {
+        return Ok(Some(ConfiguredEndpoint {
             endpoint: host.clone(),
             setting: "DOCKER_HOST=".to_owned(),
-        });
+        }));
     }
 
-    from_context(
-        docker,
-        &docker.context.clone().or_else(|| current_context(docker))?,
-    )
+    match docker.context.clone().or_else(|| current_context(docker)) {
+        Some(name) => from_context(docker, &name),
+        None => Ok(None),
+    }
 }
 
 /// Returns the endpoint of the Docker context with this name.
-fn from_context(docker: &DockerEnv, name: &str) -> Option<ConfiguredEndpoint> {
-    Some(ConfiguredEndpoint {
-        endpoint: context_endpoint(&docker.config_dir, name)?,
+fn from_context(docker: &DockerEnv, name: &str) -> io::Result<Option<ConfiguredEndpoint>> {
+    let endpoint = context_endpoint(&docker.config_dir, name)?;
+    Ok(endpoint.map(|endpoint| ConfiguredEndpoint {
+        endpoint,
         setting: format!("Docker's context {name}: "),
-    })
+    }))
 }
 
-/// Context selected by `docker context use`.
+/// Context selected by `docker context use`. Like `docker`, this ignores an unreadable file.
 fn current_context(docker: &DockerEnv) -> Option<String> {
-    let config: Value = read_json(&docker.config_dir.join("config.json"))?;
+    let config: Value = read_json_if_present(&docker.config_dir.join("config.json")).ok()??;
     config.get("currentContext")?.as_str().map(str::to_owned)
 }
 
 /// Endpoint of a Docker context, from the configuration of the `docker` command; `None` for the
 /// default endpoint.
-fn context_endpoint(config_dir: &Path, name: &str) -> Option<String> {
-    let found = fs::read_dir(config_dir.join("contexts/meta"))
-        .ok()?
-        .flatten()
-        .filter_map(|directory| read_json::<Value>(&directory.path().join("meta.json")))
-        .find(|context| context.get("Name").and_then(Value::as_str) == Some(name))?;
+fn context_endpoint(config_dir: &Path, name: &str) -> io::Result<Option<String>> {
+    if name == "default" {
+        return Ok(None);
+    }
 
-    found["Endpoints"]["docker"]["Host"]
-        .as_str()
-        .map(str::to_owned)
+    // A context that cannot be read matters only if no other one has the name.
+    let mut result = Ok(None);
+    for directory in fs::read_dir(config_dir.join("contexts/meta"))
+        .if_found()?
+        .into_iter()
+        .flatten()
+    {
+        match read_json_if_present::<Value>(&directory?.path().join("meta.json")) {
+            Ok(Some(context)) if context["Name"] == name => {
+                return Ok(context["Endpoints"]["docker"]["Host"]
+                    .as_str()
+                    .map(str::to_owned));
+            }
+            Ok(_) => {}
+            Err(error) => result = Err(error),
+        }
+    }
+    result
 }
 
 /// Host of an endpoint that is reached over the network.

@@ -12,7 +12,9 @@ pub const FIRST_STEP: &str = "Create a cluster with 'weave init', or join one wi
 
 /// Returns whether anything is left of a cluster on this host: data, options, a password or a key.
 pub fn is_set_up(paths: &Paths) -> bool {
-    presence::has_data(paths) || has_saved_file(&paths.data_dir) || has_saved_file(&paths.run_dir)
+    presence::has_data(paths).unwrap_or(false)
+        || has_saved_file(&paths.data_dir)
+        || has_saved_file(&paths.run_dir)
 }
 
 fn has_saved_file(directory: &std::path::Path) -> bool {

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use weave_os::file::IfFound as _;
 use weave_process::helper::{HelperProcess, STANDBY};
 use weave_types::file_names;
 use weave_types::paths::Paths;
@@ -22,24 +23,32 @@ pub fn is_restart_pending(run_dir: &Path) -> bool {
 }
 
 /// Returns whether a daemon has left saved state, in which case this host may still own addresses.
-pub fn has_data(paths: &Paths) -> bool {
-    our_files(&paths.data_dir)
+///
+/// # Errors
+/// If the data directory cannot be listed.
+pub fn has_data(paths: &Paths) -> std::io::Result<bool> {
+    Ok(our_files(&paths.data_dir)?
         .iter()
-        .any(|file| !is_standby_file(file))
+        .any(|file| !is_standby_file(file)))
 }
 
 /// Lists weave's data, log, lock and socket files in a directory, whose names all begin with
 /// `weave`. The saved options and password are left out, because a Kubernetes node must keep them
 /// when it discards its data.
-pub fn our_files(dir: &Path) -> Vec<std::path::PathBuf> {
-    std::fs::read_dir(dir)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"weave"))
-        .map(|entry| entry.path())
-        .filter(|path| !path.is_dir() && !is_saved_file(path))
-        .collect()
+///
+/// # Errors
+/// If the directory exists, and cannot be listed.
+pub fn our_files(dir: &Path) -> std::io::Result<Vec<std::path::PathBuf>> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(dir).if_found()?.into_iter().flatten() {
+        let entry = entry?;
+        let path = entry.path();
+        let is_ours = entry.file_name().as_encoded_bytes().starts_with(b"weave");
+        if is_ours && !path.is_dir() && !is_saved_file(&path) {
+            files.push(path);
+        }
+    }
+    Ok(files)
 }
 
 /// Returns whether a file stores the launch options, the password or the host key.

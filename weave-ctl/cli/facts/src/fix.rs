@@ -31,7 +31,7 @@ pub async fn apply(fix: &Fix, env: &Env) -> String {
         ),
         Fix::Remove { path } => (
             format!("remove {path}"),
-            weave_launcher::reset::remove(Path::new(path))
+            weave_os::file::remove(Path::new(path))
                 .map(|()| String::new())
                 .map_err(Failure::error),
         ),

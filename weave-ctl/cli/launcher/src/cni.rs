@@ -6,9 +6,9 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use weave_cni::directories::{CONFIG, PORTMAP, WEAVE_NET_VERSION};
-use weave_os::file::{read_json, replace_durably};
+use weave_os::file::IfFound as _;
+use weave_os::file::{remove, replace_durably};
 
-use super::reset::remove;
 use super::{note, out};
 
 /// Names under which runtimes run the program.
@@ -97,7 +97,9 @@ fn with_capabilities(file: &Path) -> Option<String> {
 /// Weave Net would not rewrite the file itself, and its plugin rejects newer versions.
 pub(crate) fn downgrade(conf_dir: &Path) -> io::Result<()> {
     let file = conf_dir.join(CONFIG);
-    let Some(mut config) = read_json::<Value>(&file) else {
+    // A file that is not JSON is not ours.
+    let content = fs::read(&file).if_found()?.unwrap_or_default();
+    let Ok(mut config) = serde_json::from_slice::<Value>(&content) else {
         return Ok(());
     };
 
@@ -123,7 +125,10 @@ fn capabilities() -> Value {
 pub fn uninstall(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
     // Remove the configuration first, so that runtimes stop looking for the plugin.
     let config = conf_dir.join(CONFIG);
-    if fs::read_to_string(&config).is_ok_and(|text| text.contains(PLUGINS[0])) {
+    if fs::read_to_string(&config)
+        .if_found()?
+        .is_some_and(|text| text.contains(PLUGINS[0]))
+    {
         remove(&config)?;
     }
 
@@ -132,14 +137,13 @@ pub fn uninstall(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
     }
 
     // Also remove Weave Net 2's versioned binaries, which the plugin names used to link to.
-    let old = fs::read_dir(bin_dir)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter(|entry| entry.file_name().to_string_lossy().starts_with(OLD_PROGRAM));
-    for entry in old {
-        remove(&entry.path())?;
+    for entry in fs::read_dir(bin_dir).if_found()?.into_iter().flatten() {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with(OLD_PROGRAM) {
+            remove(&entry.path())?;
+        }
     }
+
     Ok(())
 }
 

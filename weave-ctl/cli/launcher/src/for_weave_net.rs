@@ -11,12 +11,13 @@ use weave_docker_client::{DockerError, EngineUrl};
 use weave_host_net::migration::{self, WeaveNetMode};
 use weave_host_net::pair;
 use weave_netlink::{NetError, Netlink};
+use weave_os::file::remove;
 use weave_os::file::replace_private;
 use weave_process::lock::DaemonLock;
 use weave_types::paths::absolute;
 
 use super::launch::daemon_responds;
-use super::reset::{remove, withdraw};
+use super::reset::withdraw;
 use super::{Env, Failure, Outcome, note, stop};
 
 /// Container in which Weave Net's script keeps the state file; its volume has the same name.
@@ -58,11 +59,19 @@ impl ExportDestination {
             );
         }
 
-        // Limit the wait and ignore errors, because a hung daemon must not block the return to
-        // Weave Net.
+        // A hung daemon must not block the return to Weave Net, so its saved roster will do.
         let report =
             weave_client::within(REPORT_TIMEOUT, env.client().without_waiting().report()).await;
-        if report.is_ok_and(|report| report.cluster.is_some_and(|cluster| cluster.locked)) {
+        let is_locked = match report {
+            Ok(report) => report.cluster.is_some_and(|cluster| cluster.locked),
+            Err(_) if DaemonLock::holder(&env.paths.run_dir).is_none() => false,
+            Err(_) => {
+                weave_daemon::host_key::load(&crate::launch::saved::directories(&env.paths, None))
+                    .map_err(Failure::error)?
+                    .is_some_and(|ours| ours.roster.is_locked())
+            }
+        };
+        if is_locked {
             bail!(
                 "this cluster accepts only hosts with keys, so Weave Net would be cut off. Nothing was changed. To take all hosts \
                  back, run 'weave-ctl stop' on each first"

@@ -22,6 +22,7 @@ use weave_kube::secret::ClusterSecret;
 use weave_kube::settings::KubeSettings;
 use weave_kube::startup::{self, KubePasswordSource, KubeStartPlan, LocalState};
 use weave_netlink::Netlink;
+use weave_os::file::IfFound as _;
 use weave_process::lock::DaemonLock;
 use weave_types::file_names;
 use weave_types::paths::absolute;
@@ -70,7 +71,7 @@ pub fn prepare_launch(options: Vec<String>, env: &Env) -> Result<(Vec<String>, E
         words.push(format!("--data-dir={dir}"));
     }
 
-    wait_for_weave_net_to_end(&env.paths.data_dir);
+    wait_for_weave_net_to_end(&env.paths.data_dir).map_err(failed)?;
     install_cni_plugin()?;
 
     let source = match env.password.clone() {
@@ -83,7 +84,7 @@ pub fn prepare_launch(options: Vec<String>, env: &Env) -> Result<(Vec<String>, E
             KubePasswordSource::Options
         }
         none if none.is_empty() => KubePasswordSource::Secret {
-            saved: last_secret(&env),
+            saved: last_secret(&env).map_err(failed)?,
         },
         given => KubePasswordSource::Given(given),
     };
@@ -110,14 +111,15 @@ fn is_password_option(word: &str) -> bool {
 
 /// Waits for Weave Net's daemon to exit, since it may allocate addresses until then. `kubectl weave
 /// migrate` starts weave's pod before the old one has exited, to keep the outage short.
-fn wait_for_weave_net_to_end(data_dir: &Path) {
-    if placeholder::is_weave_net_running(data_dir) {
+fn wait_for_weave_net_to_end(data_dir: &Path) -> std::io::Result<()> {
+    if placeholder::is_weave_net_running(data_dir)? {
         note("Waiting for Weave Net to end");
     }
 
-    while placeholder::is_weave_net_running(data_dir) {
+    while placeholder::is_weave_net_running(data_dir)? {
         std::thread::sleep(POLL_INTERVAL);
     }
+    Ok(())
 }
 
 /// Returns the path at which weave's pod sees a directory of the node.
@@ -135,12 +137,14 @@ fn install_cni_plugin() -> Outcome {
 }
 
 /// Returns the saved content of the cluster's Secret, as of this node's last run.
-fn last_secret(env: &Env) -> Option<ClusterSecret> {
+fn last_secret(env: &Env) -> std::io::Result<Option<ClusterSecret>> {
     let directories = vec![env.paths.data_dir.clone()];
-    Some(ClusterSecret {
-        password: SavedPassword { directories }.load()?.current,
-        encrypts: !env.paths.data_dir.join(UNENCRYPTED).exists(),
-    })
+    let encrypts = !env.paths.data_dir.join(UNENCRYPTED).try_exists()?;
+    let saved = SavedPassword { directories }.load()?;
+    Ok(saved.map(|passwords| ClusterSecret {
+        password: passwords.current,
+        encrypts,
+    }))
 }
 
 /// Stores the cluster's password in `env`, and returns the daemon options that follow the Secret
@@ -199,7 +203,7 @@ async fn prepare(
 
     let links = Netlink::current().await?.links().await?;
     let local = LocalState {
-        has_data: presence::has_data(&env.paths),
+        has_data: presence::has_data(&env.paths).map_err(failed)?,
         has_pods: links.iter().any(|link| is_port(&link.name)),
     };
     let start = startup::prepare(&api, settings, local, source, note).await;
@@ -248,7 +252,10 @@ fn prepare_kernel() -> Outcome {
     }
 
     for (file, wanted) in settings {
-        if std::fs::read_to_string(&file).is_ok_and(|value| value.trim() != wanted)
+        if std::fs::read_to_string(&file)
+            .if_found()
+            .map_err(failed)?
+            .is_some_and(|value| value.trim() != wanted)
             && let Err(error) = std::fs::write(&file, wanted)
         {
             let file = file.display();

@@ -17,7 +17,6 @@ use weave_host_net::bridge::is_port;
 use weave_membership::roster::{Credentials, HostRole};
 use weave_netlink::Netlink;
 use weave_operations::container;
-use weave_types::text::Append as _;
 
 use crate::launch::saved;
 use crate::{Env, Failure, Outcome, note, stop};
@@ -38,7 +37,10 @@ pub(super) async fn confirm(env: &Env) -> Outcome {
     let mut losses = containers(env).await?;
     losses.extend(of_dependent_containers(env).await);
 
-    if let Ok(Some(credentials)) = host_key::load(&directories) {
+    let credentials = host_key::load(&directories);
+    if credentials.is_err() {
+        losses.push("this host's key, which cannot be read".to_owned());
+    } else if let Ok(Some(credentials)) = credentials {
         losses.extend(membership(&credentials).map(str::to_owned));
         if credentials
             .roster
@@ -54,7 +56,7 @@ pub(super) async fn confirm(env: &Env) -> Outcome {
         );
     }
 
-    losses.extend(Inventory::read(&env.paths).items);
+    losses.extend(settings(env));
     if losses.is_empty() {
         return Ok(());
     }
@@ -63,7 +65,7 @@ pub(super) async fn confirm(env: &Env) -> Outcome {
         "This will be lost:\n  - {}",
         losses.join("\n  - ")
     ));
-    write!(io::stderr(), "Reset this host? [y/N] ");
+    write!(io::stderr(), "Reset this host? [y/N] ").map_err(Failure::error)?;
 
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).map_err(Failure::error)?;
@@ -75,11 +77,22 @@ pub(super) async fn confirm(env: &Env) -> Outcome {
 
 /// Lists what will be lost, for a reset that does not ask.
 pub(super) async fn report(env: &Env) {
-    for item in Inventory::read(&env.paths).items {
+    for item in settings(env) {
         note(&format!("NOTE: {item} is removed."));
     }
     for warning in warnings(env).await {
         note(&warning);
+    }
+}
+
+/// Describes the settings that only this host has.
+fn settings(env: &Env) -> BTreeSet<String> {
+    match Inventory::read(&env.paths) {
+        Ok(inventory) => inventory.items,
+        Err(error) => [format!(
+            "any service or name that was added here (cannot read their list: {error})"
+        )]
+        .into(),
     }
 }
 
@@ -102,7 +115,10 @@ async fn of_dependent_containers(env: &Env) -> BTreeSet<String> {
             .collect();
 
     let restricted = restricted_containers(env).await.unwrap_or_else(|failure| {
-        failure.print();
+        losses.insert(format!(
+            "all network access of any restricted containers (cannot list them: {})",
+            failure.text
+        ));
         Vec::new()
     });
     losses.extend(
@@ -155,7 +171,7 @@ pub(super) enum ClusterLeftovers {
 
 /// Returns the notes on what weave can't undo by itself. Call it while the host still has its data.
 pub(super) fn advice(env: &Env, remains: ClusterLeftovers) -> Vec<String> {
-    let has_data = weave_client::presence::has_data(&env.paths);
+    let has_data = weave_client::presence::has_data(&env.paths).unwrap_or(true);
     let mut notes = Vec::new();
 
     match host_key::load(&saved::directories(&env.paths, None)) {

@@ -44,7 +44,9 @@ pub fn effective(env: &Env) -> Result<Layer, Failure> {
 
     let run_dir = &env.paths.run_dir;
     if DaemonLock::holder(run_dir).is_some()
-        && let Some(mut running) = weave_os::file::read_json(&run_dir.join(RUNNING_OPTIONS))
+        && let Some(mut running) =
+            weave_os::file::read_json_if_present(&run_dir.join(RUNNING_OPTIONS))
+                .map_err(Failure::error)?
     {
         if let Some(report) = report(env) {
             add_reported(&mut running, &report);
@@ -264,7 +266,10 @@ pub fn check(path: Option<&Path>, env: &Env) -> Outcome {
     let path = path.unwrap_or(&env.config_file);
 
     // Only root can read the saved options. For other users, the file is checked on its own.
-    let running = saved::read(&env.paths).ok().flatten();
+    let running = match saved::read(&env.paths) {
+        Err(_) if need_root().is_err() => None,
+        saved => saved?,
+    };
     let wanted = ConfigLayers {
         file: config_file::read(path)?,
         ..running.clone().unwrap_or_default()
@@ -350,7 +355,10 @@ fn change(env: &Env, edit: impl FnOnce(&mut ConfigLayers) -> Outcome) -> Result<
     }
 
     new.warn_of_ignored_variables(env)?;
-    let needed = working(env, &checked).unwrap_or_default();
+    let needed = working(env, &checked).unwrap_or_else(|| {
+    note("WARNING: the daemon does not answer, so weave cannot check that the change keeps its connections.");
+    BTreeSet::new()
+});
     if let Err(failure) =
         apply(&new, &running, env, &lock).and_then(|()| wait_until_working(&needed, env, &checked))
     {
@@ -412,12 +420,14 @@ fn working(env: &Env, options: &LaunchOptions) -> Option<BTreeSet<String>> {
 /// Waits until all that is `needed` is [`working`] again.
 fn wait_until_working(needed: &BTreeSet<String>, env: &Env, options: &LaunchOptions) -> Outcome {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
-    while let Some(working) = working(env, options) {
-        let lost: Vec<_> = needed.difference(&working).map(String::as_str).collect();
+    loop {
+        let lost = match working(env, options) {
+            Some(working) => needed.difference(&working).cloned().collect(),
+            None => vec!["the daemon's API".to_owned()],
+        };
         if lost.is_empty() {
-            break;
+            return Ok(());
         }
-
         if Instant::now() > deadline {
             bail!(
                 "With these options, this host loses {}. If you intend that, run 'weave stop', and \
@@ -427,7 +437,6 @@ fn wait_until_working(needed: &BTreeSet<String>, env: &Env, options: &LaunchOpti
         }
         std::thread::sleep(RECOVERY_POLL);
     }
-    Ok(())
 }
 
 fn add_overrides(layers: &mut ConfigLayers, flags: Flags) -> Outcome {

@@ -4,11 +4,11 @@
 //! firewall rules and files. Containers that policies restrict are cut off first. Any other removal
 //! that fails only causes a warning, so that a half-broken host can still be cleaned up.
 
-use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use weave_api_types::Report;
 use weave_api_types::network::NamedNetwork;
 use weave_client::client::DaemonClient;
 use weave_client::presence::{has_data, is_standby_file, our_files};
@@ -23,6 +23,7 @@ use weave_host_net::bridge;
 use weave_host_net::weave_link::WeaveLink;
 use weave_host_net::xfrm::Xfrm;
 use weave_netlink::{NetError, Netlink};
+use weave_os::file::remove;
 use weave_overlay::fastdp::attach;
 use weave_overlay::fastdp::datapath::vxlan_name;
 use weave_process::lock::DaemonLock;
@@ -55,7 +56,7 @@ pub async fn reset(settings: &ResetSettings, env: &Env) -> Outcome {
     need_root()?;
     let paths = &env.paths;
     let running = DaemonLock::holder(&paths.run_dir).is_some();
-    if !running && !settings.force && has_data(paths) {
+    if !running && !settings.force && has_data(paths).unwrap_or(true) {
         let text = "ERROR: weave is not running; unable to remove from cluster.\n\
                     Re-launch weave before reset or use --force to override.";
         let for_people = "weave is not running, so it cannot hand this host's addresses to another one.\n\
@@ -124,13 +125,15 @@ async fn end_restarts(containers: &[Container], env: &Env) {
 /// needs. Returns the named networks that the daemon knew.
 async fn leave_cluster(env: &Env, running: bool) -> Vec<NamedNetwork> {
     let client = env.client().without_waiting();
-    let limit = if running {
-        STOP_TIMEOUT
-    } else {
-        Duration::ZERO
-    };
-    let report = tokio::time::timeout(limit, client.report()).await;
-    let report = report.ok().and_then(Result::ok).unwrap_or_default();
+    let mut report = Report::default();
+    if running {
+        match weave_client::within(STOP_TIMEOUT, client.report()).await {
+            Ok(current) => report = current,
+            Err(_) => note(
+                "WARNING: the daemon does not answer, so containers on named networks keep their interfaces: stop them before the next launch",
+            ),
+        }
+    }
     let is_on_hold = report.restore().is_some();
 
     // A host that the cluster rejects has nothing to hand over. It is either revoked, or a clone
@@ -155,7 +158,7 @@ async fn leave_cluster(env: &Env, running: bool) -> Vec<NamedNetwork> {
         );
     } else if running
         && !is_rejected
-        && let Some(why) = hand_over(&env.client()).await
+        && let Err(why) = hand_over(&env.client()).await
     {
         note(&format!(
             "WARNING: this host's addresses cannot be handed over ({why}): run 'weave rmpeer' for this host on another one"
@@ -220,19 +223,25 @@ fn is_on_network(networks: &[NamedNetwork], ip: IpAddr) -> bool {
         .any(|network| IpNetwork::from(network.subnet).contains(ip))
 }
 
-/// Gives this host's addresses to another host, and waits for its confirmation. Returns the reason
-/// if the handover fails.
-async fn hand_over(client: &DaemonClient) -> Option<String> {
-    let reply = client.request("DELETE", "/peer", &[]).await.ok()?;
-    if reply.status == 503 {
-        return Some(reply.body.trim_end().to_owned());
+/// Gives this host's addresses to another host, and waits for its confirmation.
+async fn hand_over(client: &DaemonClient) -> Result<(), String> {
+    let reply = client
+        .request("DELETE", "/peer", &[])
+        .await
+        .map_err(|error| error.to_string())?;
+    // A host that allocates no addresses has no such route.
+    if reply.status >= 400 && reply.status != 404 {
+        return Err(reply.body.trim_end().to_owned());
     }
 
     let until = Instant::now() + HANDOVER_TIMEOUT;
     loop {
-        let heir = client.report().await.ok()?.ipam?.unconfirmed_heir?;
+        let report = client.report().await.map_err(|failure| failure.text)?;
+        let Some(heir) = report.ipam.and_then(|ipam| ipam.unconfirmed_heir) else {
+            return Ok(());
+        };
         if Instant::now() > until {
-            return Some(format!("{heir} does not confirm it"));
+            return Err(format!("{heir} does not confirm it"));
         }
         tokio::time::sleep(HANDOVER_POLL).await;
     }
@@ -267,10 +276,19 @@ pub(super) async fn remove_tunnels(nl: &Netlink, bridge: &str) -> Result<(), Net
         bridge::delete_vxlans(nl, &bridge).await?;
     }
 
-    if let Ok(xfrm) = Xfrm::open(nl.ns()).await {
+    let xfrm = match Xfrm::open(nl.ns()).await {
+        // The kernel has no IPsec.
+        Err(NetError::Kernel { source, .. })
+            if source.raw_os_error() == Some(nix::libc::EPROTONOSUPPORT) =>
+        {
+            None
+        }
+        opened => Some(opened?),
+    };
+    if let Some(xfrm) = xfrm {
         // Also delete VXLAN devices that were detached from the bridge. They were missed above, but
         // the BPF programs still send through them.
-        for (policy, _) in xfrm.policies().unwrap_or_default() {
+        for (policy, _) in xfrm.policies()? {
             let device = nl.find_link(&vxlan_name(policy.remote.port())).await?;
             if let Some(device) = device.filter(|device| device.master.is_none()) {
                 nl.delete(&device).await?;
@@ -320,7 +338,11 @@ fn remove_files(paths: &Paths) {
 
     let has_standby = standby::is_running(&paths.run_dir);
     for dir in [&paths.data_dir, &paths.run_dir] {
-        for file in our_files(dir) {
+        let files = our_files(dir).unwrap_or_else(|error| {
+            note(&format!("WARNING: cannot list {}: {error}", dir.display()));
+            Vec::new()
+        });
+        for file in files {
             if has_standby && is_standby_file(&file) {
                 continue;
             }
@@ -333,26 +355,6 @@ fn remove_files(paths: &Paths) {
 pub(super) fn warn_on_error(removed: Result<(), impl std::fmt::Display>) {
     if let Err(e) = removed {
         note(&format!("WARNING: {e}"));
-    }
-}
-
-/// Removes a file, or a directory with its content.
-///
-/// # Errors
-/// If it exists and can't be removed.
-pub fn remove(path: &Path) -> io::Result<()> {
-    let removed = match std::fs::symlink_metadata(path) {
-        Ok(found) if found.is_dir() => std::fs::remove_dir_all(path),
-        Ok(_) => std::fs::remove_file(path),
-        Err(e) => Err(e),
-    };
-
-    match removed {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(io::Error::other(format!(
-            "cannot remove {}: {e}",
-            path.display()
-        ))),
-        _ => Ok(()),
     }
 }
 
@@ -370,7 +372,7 @@ mod tests {
             run_dir: run_dir.clone(),
             bpf_dir: bpf_dir.clone(),
         };
-        assert!(!has_data(&paths));
+        assert!(!has_data(&paths).unwrap());
 
         for path in [
             "data/weave.redb",
@@ -384,10 +386,10 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, "x").unwrap();
         }
-        assert!(has_data(&paths));
+        assert!(has_data(&paths).unwrap());
 
         remove_files(&paths);
-        assert!(!has_data(&paths) && !bpf_dir.exists());
+        assert!(!has_data(&paths).unwrap() && !bpf_dir.exists());
         assert_eq!(std::fs::read_dir(&run_dir).unwrap().count(), 0);
         assert!(data_dir.join("other").exists() && !data_dir.join("wait").exists());
     }

@@ -74,7 +74,7 @@ impl ExportedStateFile {
                             Launch weave-ctl, wait until 'weave-ctl status ipam' lists the hosts, and try again";
 
         let file = data_dir.join(weave_store::FILE_NAME);
-        let store = file.exists().then(|| Store::open(file)).transpose()?;
+        let store = file.try_exists()?.then(|| Store::open(file)).transpose()?;
         let stored = store
             .as_ref()
             .map(Store::load)
@@ -92,26 +92,29 @@ impl ExportedStateFile {
 
         store.set_strict(true);
         let [usual, other] = FILE_NAMES.map(|name| data_dir.join(name));
-        let path = [&usual, &other].into_iter().find(|path| path.exists());
-        let path = path.unwrap_or(&usual).clone();
+        let path = if !usual.try_exists()? && other.try_exists()? {
+            other
+        } else {
+            usual
+        };
         let was_exported = stored
             .flags
             .get(RETURNED)
             .is_some_and(|flag| !flag.is_empty());
         let mut copied_to = stored.flags.get(RETURNED_TO).cloned().unwrap_or_default();
 
-        if !was_exported || !path.exists() {
+        if !was_exported || !path.try_exists()? {
             replace_private(&path, &file_of(&stored))
                 .with_context(|| format!("cannot write {}", path.display()))?;
             // Delete the saved report, so that the next migration does not import outdated DNS
             // names.
-            let _ = std::fs::remove_file(data_dir.join(names::FILE_NAME));
+            weave_os::file::remove(&data_dir.join(names::FILE_NAME))?;
 
             if !was_exported {
                 copied_to.clear();
             }
             store.set_flag(RETURNED_TO, &copied_to)?;
-            store.set_flag(RETURNED, &fingerprint(data_dir))?;
+            store.set_flag(RETURNED, &fingerprint(data_dir)?)?;
         }
 
         Ok(Some(Self {

@@ -177,10 +177,12 @@ fn cidr(value: &GobValue<'_>) -> Result<Cidr, ImportFailure> {
     })
 }
 
-/// Returns whether the directory has a data file of Weave Net.
+/// Returns whether the directory may have a data file of Weave Net.
 #[must_use]
 pub fn has_data(data_dir: &Path) -> bool {
-    FILE_NAMES.iter().any(|name| data_dir.join(name).exists())
+    FILE_NAMES
+        .iter()
+        .any(|name| data_dir.join(name).try_exists().unwrap_or(true))
 }
 
 /// Reads the state file in the data directory, if there is one. `ours` is the peer name of this
@@ -194,7 +196,8 @@ pub fn find(
     ours: PeerName,
 ) -> Result<Option<(PathBuf, LegacyState)>, LegacyError> {
     for name in FILE_NAMES {
-        if name == KUBERNETES_FILE && placeholder::is_installed(data_dir) {
+        // If the file is unreadable, `read` says so.
+        if name == KUBERNETES_FILE && matches!(placeholder::is_installed(data_dir), Ok(true)) {
             continue;
         }
 
@@ -236,7 +239,7 @@ pub fn copy_in(source: &Path, data_dir: &Path) -> std::io::Result<()> {
 /// If the store can't be read.
 pub fn is_superseded(data_dir: &Path) -> anyhow::Result<bool> {
     let file = data_dir.join(weave_store::FILE_NAME);
-    if !file.exists() {
+    if !file.try_exists()? {
         return Ok(false);
     }
 
@@ -245,15 +248,21 @@ pub fn is_superseded(data_dir: &Path) -> anyhow::Result<bool> {
 }
 
 /// Returns the SHA-256 of the state file in hexadecimal, or the text `none` if there is no file.
-#[must_use]
-pub fn fingerprint(data_dir: &Path) -> String {
-    let files = FILE_NAMES.iter().map(|name| bytes(&data_dir.join(name)));
-    let Some(file) = files.flatten().next() else {
-        return "none".to_owned();
-    };
-
-    let hash = Sha256::digest(&file);
-    hash.iter().map(|byte| format!("{byte:02x}")).collect()
+///
+/// # Errors
+/// If the file cannot be read.
+pub fn fingerprint(data_dir: &Path) -> Result<String, LegacyError> {
+    for path in FILE_NAMES.map(|name| data_dir.join(name)) {
+        match bytes(&path) {
+            Ok(file) => {
+                let hash = Sha256::digest(&file);
+                return Ok(hash.iter().map(|byte| format!("{byte:02x}")).collect());
+            }
+            Err(ImportFailure::Io(error)) if error.kind() == ErrorKind::NotFound => {}
+            Err(reason) => return Err(LegacyError { path, reason }),
+        }
+    }
+    Ok("none".to_owned())
 }
 
 fn read(path: &Path) -> Result<LegacyState, ImportFailure> {

@@ -10,8 +10,10 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use weave_os::file::IfFound as _;
 use weave_os::file::replace_private;
 
+use super::ImportFailure;
 use super::{BUCKET, KUBERNETES_FILE, boltdb, bytes};
 
 /// Format version of the placeholder. It makes Weave Net exit with the error `mismatched version
@@ -38,18 +40,28 @@ pub fn install(data_dir: &Path) -> io::Result<()> {
 }
 
 /// Returns whether the placeholder keeps Weave Net from starting.
-#[must_use]
-pub fn is_installed(data_dir: &Path) -> bool {
-    bytes(&path(data_dir)).is_ok_and(|file| file == content())
+///
+/// # Errors
+/// If the file cannot be read.
+pub fn is_installed(data_dir: &Path) -> io::Result<bool> {
+    match bytes(&path(data_dir)) {
+        Err(ImportFailure::Io(error)) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        read => Ok(read.is_ok_and(|file| file == content())),
+    }
 }
 
 /// Returns whether Weave Net's daemon is still running, by testing the lock that it holds on its
 /// state file.
-#[must_use]
-pub fn is_weave_net_running(data_dir: &Path) -> bool {
-    let Ok(file) = File::open(path(data_dir)) else {
-        return false;
+///
+/// # Errors
+/// If the lock cannot be tested.
+pub fn is_weave_net_running(data_dir: &Path) -> io::Result<bool> {
+    let Some(file) = File::open(path(data_dir)).if_found()? else {
+        return Ok(false);
     };
-
-    matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock))
+    match file.try_lock_shared() {
+        Ok(()) => Ok(false),
+        Err(TryLockError::WouldBlock) => Ok(true),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
 }

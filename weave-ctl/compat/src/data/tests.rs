@@ -166,16 +166,16 @@ fn the_placeholder_is_no_state_for_weave_or_weave_net() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(KUBERNETES_FILE);
     std::fs::write(&path, FILE).unwrap();
-    assert!(!placeholder::is_installed(dir.path()));
+    assert!(!placeholder::is_installed(dir.path()).unwrap());
 
     let held_by_weave_net = File::open(&path).unwrap();
     held_by_weave_net.lock().unwrap();
-    assert!(placeholder::is_weave_net_running(dir.path()));
+    assert!(placeholder::is_weave_net_running(dir.path()).unwrap());
     held_by_weave_net.unlock().unwrap();
-    assert!(!placeholder::is_weave_net_running(dir.path()));
+    assert!(!placeholder::is_weave_net_running(dir.path()).unwrap());
 
     placeholder::install(dir.path()).unwrap();
-    assert!(placeholder::is_installed(dir.path()));
+    assert!(placeholder::is_installed(dir.path()).unwrap());
     assert!(matches!(read(&path), Err(ImportFailure::Version(3, 0))));
     assert!(
         find(dir.path(), name("7a:00:00:00:00:01"))

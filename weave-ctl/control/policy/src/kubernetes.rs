@@ -127,14 +127,17 @@ pub struct ClusterObjects {
     changes: BTreeSet<Key>,
     /// Reasons why objects could not be read. Their earlier versions stay in force.
     problems: BTreeMap<Key, String>,
+    /// Whether a saved object could not be read. The others alone might allow too much.
+    is_incomplete: bool,
 }
 
 impl ClusterObjects {
     /// Starts with the values that [`Self::take_changes`] returned to an earlier daemon.
     pub fn restore<'a>(saved: impl Iterator<Item = &'a Value>) -> Self {
-        let objects = saved.filter_map(|value| <(Key, ReducedObject)>::deserialize(value).ok());
+        let saved: Vec<_> = saved.map(<(Key, ReducedObject)>::deserialize).collect();
         Self {
-            objects: objects.collect(),
+            is_incomplete: saved.iter().any(Result::is_err),
+            objects: saved.into_iter().flatten().collect(),
             ..Self::default()
         }
     }
@@ -148,7 +151,7 @@ impl ClusterObjects {
     /// Returns whether the objects are known, from the API server or from the disk.
     #[must_use]
     pub fn is_known(&self) -> bool {
-        self.has_synced() || !self.objects.is_empty()
+        self.has_synced() || !(self.objects.is_empty() || self.is_incomplete)
     }
 
     /// Applies an event. Returns a line for each object in it that cannot be read.

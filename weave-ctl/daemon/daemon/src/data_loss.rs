@@ -12,6 +12,7 @@ use weave_host_net::bridge::is_port;
 use weave_host_net::weave_link::WeaveLink;
 use weave_netlink::link::Link;
 use weave_netlink::{NetError, Netlink};
+use weave_os::file::IfFound as _;
 use weave_types::name::PeerName;
 use weave_types::paths::Paths;
 
@@ -35,16 +36,18 @@ pub(super) struct PreviousInstallation {
 impl PreviousInstallation {
     /// Looks for evidence of an earlier installation on a host without saved state.
     pub(crate) async fn find(paths: &Paths, nl: &Netlink) -> Result<Option<Self>, NetError> {
-        if let Ok(text) = std::fs::read_to_string(paths.data_dir.join(MEMBER_FILE)) {
+        // A file that cannot be read is evidence too.
+        let member = std::fs::read_to_string(paths.data_dir.join(MEMBER_FILE));
+        if let Some(text) = member.if_found().transpose() {
             return Ok(Some(Self {
-                name: text.trim().parse().ok(),
+                name: text.ok().and_then(|text| text.trim().parse().ok()),
                 evidence: "it has belonged to an address ring",
             }));
         }
 
         let has_peers = [OPEN_PEERS_FILE, PEERS_FILE]
             .iter()
-            .any(|name| read_peers(&paths.run_dir.join(name)).is_some());
+            .any(|name| !matches!(read_peers(&paths.run_dir.join(name)), Ok(None)));
         if has_peers {
             return Ok(Some(Self {
                 name: None,
@@ -95,10 +98,12 @@ pub(crate) fn peers_file(paths: &Paths, is_encrypted: bool) -> PathBuf {
 }
 
 /// Reads [`peers_file`]; `None` if it lists no peer.
-pub(crate) fn read_peers(file: &Path) -> Option<Value> {
-    let text = std::fs::read(file).ok()?;
-    let peers: Vec<weave_mesh::address_book::KnownPeer> = serde_json::from_slice(&text).ok()?;
-    (!peers.is_empty()).then(|| serde_json::json!(peers))
+pub(crate) fn read_peers(file: &Path) -> std::io::Result<Option<Value>> {
+    let peers: Option<Vec<weave_mesh::address_book::KnownPeer>> =
+        weave_os::file::read_json_if_present(file)?;
+    Ok(peers
+        .filter(|peers| !peers.is_empty())
+        .map(|peers| serde_json::json!(peers)))
 }
 
 /// Writes [`MEMBER_FILE`] for a host that has an address ring.

@@ -7,6 +7,7 @@ use std::{fs, io};
 use anyhow::{Context as _, bail};
 use weave_membership::roster::{Credentials, SecretKey};
 use weave_node::{HostKey, PeerIdentity};
+use weave_os::file::IfFound as _;
 use weave_os::file::replace_private;
 use weave_store::Store;
 use weave_types::file_names::CREDENTIALS;
@@ -26,17 +27,23 @@ pub fn load(directories: &[PathBuf]) -> anyhow::Result<Option<Credentials>> {
     directories
         .iter()
         .map(|directory| directory.join(CREDENTIALS))
-        .filter(|file| file.symlink_metadata().is_ok())
+        .filter(|file| !matches!(file.symlink_metadata().if_found(), Ok(None)))
         .map(|file| read_copy(&file))
         .reduce(|first, next| first.or(next))
         .transpose()
+}
+
+/// Returns whether an error of [`load`] means that the key is lost, rather than out of reach.
+#[must_use]
+pub fn is_damaged(error: &anyhow::Error) -> bool {
+    error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::InvalidData)
 }
 
 fn read_copy(file: &std::path::Path) -> anyhow::Result<Credentials> {
     let read = fs::read(file).and_then(|bytes| {
         // Hide the parser's message, which could quote the key.
         serde_json::from_slice(&Zeroizing::new(bytes))
-            .map_err(|_| io::Error::other("it is damaged"))
+            .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is damaged"))
     });
     read.with_context(|| format!("cannot read this host's key from {}; run 'weave restore FILE' with a backup, or run 'weave reset --force' and join again", file.display()))
 }
@@ -63,9 +70,11 @@ pub fn save(directories: &[PathBuf], credentials: &Credentials) -> anyhow::Resul
 /// # Errors
 /// Fails if the saved state cannot be read.
 pub fn name_for_new_key(options: &LaunchOptions) -> anyhow::Result<PeerName> {
-    let file =
-        Some(options.paths.data_dir.join(weave_store::FILE_NAME)).filter(|file| file.exists());
-    let saved = file.map(|file| Store::open(file)?.load()).transpose()?;
+    let file = options.paths.data_dir.join(weave_store::FILE_NAME);
+    let saved = file
+        .try_exists()?
+        .then(|| Store::open(file)?.load())
+        .transpose()?;
     let known = options.name.or_else(|| Some(saved?.identity?.name));
     Ok(known.unwrap_or_else(|| PeerIdentity::name_of(rand::random())))
 }
@@ -88,11 +97,8 @@ pub(crate) fn at_start(
         .is_some_and(|flag| flag == "yes");
 
     if options.host_key == Some(false) {
-        let files = directories
-            .iter()
-            .map(|directory| directory.join(CREDENTIALS));
-        for file in files.filter(|file| file.exists()) {
-            fs::remove_file(&file).with_context(|| format!("cannot remove {}", file.display()))?;
+        for directory in directories {
+            weave_os::file::remove(&directory.join(CREDENTIALS))?;
         }
         if had_key {
             store.set_flag(HAS_KEY, "no")?;

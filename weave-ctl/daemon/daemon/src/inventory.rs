@@ -16,7 +16,8 @@ use weave_endpoints::Record;
 use weave_firewall::expose::network_of;
 use weave_firewall::gateway::Use;
 use weave_node::names;
-use weave_os::file::{read_json, replace_private};
+use weave_os::file::IfFound as _;
+use weave_os::file::replace_private;
 use weave_store::{Store, StoreError};
 use weave_types::paths::Paths;
 
@@ -38,13 +39,23 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    /// Returns the first copy that can be read, or an empty list.
-    #[must_use]
-    pub fn read(paths: &Paths) -> Self {
-        [&paths.run_dir, &paths.data_dir]
-            .into_iter()
-            .find_map(|directory| read_json(&directory.join(FILE)))
-            .unwrap_or_default()
+    /// Returns the first copy that is intact, or an empty list.
+    ///
+    /// # Errors
+    /// If there is none, but one cannot be read.
+    pub fn read(paths: &Paths) -> std::io::Result<Self> {
+        let mut result = Ok(Self::default());
+        for directory in [&paths.run_dir, &paths.data_dir] {
+            match std::fs::read(directory.join(FILE)).if_found() {
+                Ok(content) => {
+                    if let Ok(intact) = serde_json::from_slice(&content.unwrap_or_default()) {
+                        return Ok(intact);
+                    }
+                }
+                Err(error) => result = Err(error),
+            }
+        }
+        result
     }
 
     fn of(store: &Store) -> Result<Self, StoreError> {
@@ -116,7 +127,10 @@ pub(crate) struct InventoryKeeper {
 impl InventoryKeeper {
     /// Compares the list with the store, and logs what is lost.
     pub(crate) fn new(store: &Arc<Store>, paths: &Paths) -> Result<Arc<Self>, StoreError> {
-        let listed = Inventory::read(paths);
+        let listed = Inventory::read(paths).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot tell whether settings were lost with this host's data");
+            Inventory::default()
+        });
         let current = Inventory::of(store)?;
         let lost = if current.version < listed.version {
             &listed.items - &current.items
@@ -161,7 +175,7 @@ impl InventoryKeeper {
     }
 
     fn write(&self) -> anyhow::Result<()> {
-        let listed = Inventory::read(&self.paths);
+        let listed = Inventory::read(&self.paths)?;
         let mut current = Inventory::of(&self.store)?;
         self.lost
             .send_modify(|lost| lost.retain(|item| !current.items.contains(item)));

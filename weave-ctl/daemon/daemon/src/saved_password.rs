@@ -8,7 +8,8 @@ use std::{fs, io};
 use sha2::{Digest as _, Sha256};
 use weave_membership::passwords::Passwords;
 use weave_mesh::crypto::Password;
-use weave_os::file::replace_private;
+use weave_os::file::IfFound as _;
+use weave_os::file::{self, replace_private};
 use weave_types::file_names::{PASSWORD, PASSWORD_FILES, PREVIOUS_PASSWORD, REPLACED_PASSWORDS};
 
 /// Location of the saved password.
@@ -19,15 +20,20 @@ pub struct SavedPassword {
 }
 
 impl SavedPassword {
-    /// Returns the first copy that can be read.
-    #[must_use]
-    pub fn load(&self) -> Option<Passwords> {
-        self.directories.iter().find_map(|directory| {
-            Some(Passwords {
-                current: read(&directory.join(PASSWORD))?,
-                previous: read(&directory.join(PREVIOUS_PASSWORD)),
-            })
-        })
+    /// Returns the first copy that is complete; `None` if there is none.
+    ///
+    /// # Errors
+    /// If there is none, but one cannot be read.
+    pub fn load(&self) -> io::Result<Option<Passwords>> {
+        let mut result = Ok(None);
+        for directory in &self.directories {
+            match load_from(directory) {
+                Ok(Some(passwords)) => return Ok(Some(passwords)),
+                Ok(None) => {}
+                Err(error) => result = Err(error),
+            }
+        }
+        result
     }
 
     /// Returns the passwords of a daemon that starts with `current`. An unfinished change to that
@@ -35,21 +41,24 @@ impl SavedPassword {
     ///
     /// If the saved password differs only by invisible characters, the other hosts may still use it,
     /// so a change from it begins.
-    #[must_use]
-    pub fn starting_with(&self, current: Password) -> Passwords {
-        let previous = match self.load() {
+    ///
+    /// # Errors
+    /// If the saved passwords cannot be read.
+    pub fn starting_with(&self, current: Password) -> io::Result<Passwords> {
+        let previous = match self.load()? {
             Some(saved) if saved.current == current => saved.previous,
             Some(saved) if saved.current.trimmed() == current => Some(saved.current),
             _ => None,
         };
-        Passwords { current, previous }
+        Ok(Passwords { current, previous })
     }
 
     /// Returns a file which shows that this host has had a password, even if it is empty or cannot
     /// be read.
     #[must_use]
     pub fn evidence(&self) -> Option<PathBuf> {
-        self.files().find(|file| file.symlink_metadata().is_ok())
+        self.files()
+            .find(|file| !matches!(file.symlink_metadata().if_found(), Ok(None)))
     }
 
     /// Returns whether `password change` has replaced this password.
@@ -110,7 +119,7 @@ impl SavedPassword {
     pub fn forget(&self) -> io::Result<()> {
         let mut result = Ok(());
         for file in self.files() {
-            let removed = remove(&file);
+            let removed = file::remove(&file);
             result = result.and(removed);
         }
         result
@@ -127,7 +136,7 @@ impl SavedPassword {
 fn save_in(directory: &Path, passwords: &Passwords, replaced: &str) -> io::Result<()> {
     match &passwords.previous {
         Some(previous) => write(&directory.join(PREVIOUS_PASSWORD), previous)?,
-        None => remove(&directory.join(PREVIOUS_PASSWORD))?,
+        None => file::remove(&directory.join(PREVIOUS_PASSWORD))?,
     }
     write(&directory.join(PASSWORD), &passwords.current)?;
     replace_private(&directory.join(REPLACED_PASSWORDS), replaced.as_bytes())
@@ -142,22 +151,27 @@ fn hash(password: &Password) -> String {
         .collect()
 }
 
-fn read(path: &Path) -> Option<Password> {
-    let line = Password::new(fs::read(path).ok()?);
-    let bytes = line.as_bytes().strip_suffix(b"\n")?;
-    (!bytes.is_empty()).then(|| Password::new(bytes.to_vec()))
+fn load_from(directory: &Path) -> io::Result<Option<Passwords>> {
+    let Some(current) = read(&directory.join(PASSWORD))? else {
+        return Ok(None);
+    };
+    let previous = read(&directory.join(PREVIOUS_PASSWORD))?;
+    Ok(Some(Passwords { current, previous }))
+}
+
+/// Reads a password; `None` if its file is missing or incomplete.
+fn read(path: &Path) -> io::Result<Option<Password>> {
+    let content = fs::read(path)
+        .if_found()
+        .map_err(|error| io::Error::other(format!("cannot read {}: {error}", path.display())))?;
+
+    let line = Password::new(content.unwrap_or_default());
+    let bytes = line.as_bytes().strip_suffix(b"\n").unwrap_or_default();
+    Ok((!bytes.is_empty()).then(|| Password::new(bytes.to_vec())))
 }
 
 fn write(path: &Path, password: &Password) -> io::Result<()> {
     // The line is a `Password` so that it is wiped from memory.
     let line = Password::new([password.as_bytes(), b"\n"].concat());
     replace_private(path, line.as_bytes())
-}
-
-fn remove(path: &Path) -> io::Result<()> {
-    // Check for the file first, because on a read-only disk even removing a missing file fails.
-    match path.symlink_metadata() {
-        Ok(_) => fs::remove_file(path),
-        Err(_) => Ok(()),
-    }
 }

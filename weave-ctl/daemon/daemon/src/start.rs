@@ -130,7 +130,7 @@ async fn run_with_restarts(
     let store = Arc::new(Store::open(
         options.paths.data_dir.join(weave_store::FILE_NAME),
     )?);
-    let mut passwords = take_passwords(options);
+    let mut passwords = take_passwords(options)?;
 
     loop {
         let daemon = run_once(
@@ -146,7 +146,7 @@ async fn run_with_restarts(
         options.password = signals.first_password.take();
         if options.password.is_some() {
             tracing::info!("=== restarting with a password ===");
-            passwords = take_passwords(options);
+            passwords = take_passwords(options)?;
         } else if reason == ExitReason::Renamed {
             tracing::info!("=== restarting with another peer name ===");
         } else {
@@ -164,10 +164,12 @@ async fn run_with_restarts(
 /// Moves the password out of the options, because it may change at run time, and saves it for the
 /// next start. If there is no password, the saved one is removed. `launch` has already checked that
 /// the user intends this.
-fn take_passwords(options: &mut LaunchOptions) -> Option<Passwords> {
+fn take_passwords(options: &mut LaunchOptions) -> std::io::Result<Option<Passwords>> {
     let saved = &options.saved_password;
     let given = options.password.take();
-    let passwords = given.map(|current| saved.starting_with(current));
+    let passwords = given
+        .map(|current| saved.starting_with(current))
+        .transpose()?;
 
     let updated = match &passwords {
         Some(passwords) => saved.save(passwords),
@@ -176,7 +178,7 @@ fn take_passwords(options: &mut LaunchOptions) -> Option<Passwords> {
     if let Err(error) = updated {
         tracing::warn!(%error, "cannot update the saved password");
     }
-    passwords
+    Ok(passwords)
 }
 
 /// Raises the limit on open files, as the default of 1024 can be exhausted by incoming connections.

@@ -16,6 +16,7 @@ use weave_container_net::{ContainerError, container, ps};
 use weave_endpoints::Endpoints;
 use weave_firewall::service::{Protocol, Service, ServiceDirection, ServiceTarget};
 use weave_names::zone::{AmbiguousName, ZoneAnswer};
+use weave_netlink::NetError;
 use weave_node_handle::NodeHandle;
 use weave_reconciler::HostHandle;
 use weave_types::hostname::strip_domain;
@@ -232,7 +233,12 @@ impl TargetResolver {
         kind: ServiceDirection,
         host: &str,
     ) -> Result<Result<Vec<IpAddr>, String>, String> {
-        let container_ips = self.lookup_container(host).await;
+        let container_ips = match self.lookup_container(host).await {
+            Err(ContainerError::Net(error @ NetError::Kernel { .. })) => {
+                return Err(error.to_string());
+            }
+            found => found,
+        };
         let name = host.trim_end_matches('.').to_ascii_lowercase();
         let is_ours = matches!(&self.domain, Some(domain) if name.ends_with(&format!(".{domain}")));
         // An export must not resolve to a machine in the host's search domain while its container

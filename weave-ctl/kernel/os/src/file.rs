@@ -85,6 +85,39 @@ pub fn replace_private(path: &Path, content: &[u8]) -> io::Result<()> {
     replace_durably(path, content, 0o600)
 }
 
+/// Removes a file, or a directory with its content, if it exists.
+///
+/// # Errors
+/// If it may exist, and cannot be removed. The message contains the path.
+pub fn remove(path: &Path) -> io::Result<()> {
+    // Look for the file first, because on a read-only disk even removing a missing file fails.
+    let removed = fs::symlink_metadata(path).and_then(|found| {
+        if found.is_dir() {
+            fs::remove_dir_all(path)
+        } else {
+            fs::remove_file(path)
+        }
+    });
+
+    removed.if_found().map(drop).map_err(|error| {
+        io::Error::new(
+            error.kind(),
+            format!("cannot remove {}: {error}", path.display()),
+        )
+    })
+}
+
+/// Removes a directory if it exists and is empty.
+///
+/// # Errors
+/// If it cannot be removed for another reason.
+pub fn remove_dir_if_empty(path: &Path) -> io::Result<()> {
+    match fs::remove_dir(path).if_found() {
+        Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
+        removed => removed.map(drop),
+    }
+}
+
 fn directory_of(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new("/"))
 }

@@ -34,6 +34,8 @@ pub(crate) struct PeerList {
     object: Value,
     annotations: BTreeMap<String, String>,
     entries: Vec<PeerListEntry>,
+    /// Whether the list was malformed, so that a missing node proves nothing.
+    pub(crate) is_damaged: bool,
 }
 
 impl PeerList {
@@ -44,15 +46,20 @@ impl PeerList {
             .filter(|object| object["metadata"].is_object())
             .unwrap_or_else(|| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": CONFIG_MAP}}));
 
-        let annotations: BTreeMap<String, String> =
-            Deserialize::deserialize(&object["metadata"]["annotations"]).unwrap_or_default();
-        let list = annotations
-            .get(PEERS)
-            .and_then(|text| text.parse::<Value>().ok());
+        let annotations: Option<BTreeMap<String, String>> =
+            Deserialize::deserialize(&object["metadata"]["annotations"]).ok();
+        let annotations = annotations.unwrap_or_default();
 
+        let entries = annotations.get(PEERS).map(|text| {
+            let list: Value = text.parse()?;
+            Option::<Vec<PeerListEntry>>::deserialize(&list["Peers"])
+        });
         Self {
-            entries: Deserialize::deserialize(&list.unwrap_or_default()["Peers"])
-                .unwrap_or_default(),
+            is_damaged: matches!(entries, Some(Err(_))),
+            entries: match entries {
+                Some(Ok(Some(entries))) => entries,
+                _ => Vec::new(),
+            },
             annotations,
             object,
         }

@@ -177,7 +177,7 @@ fn decide(
 
     // A node with running pods never counts as new. They keep their addresses in any case, and the
     // allocator claims those back if necessary.
-    let has_valid_data = local.has_data && list.has_node(own);
+    let has_valid_data = local.has_data && (list.has_node(own) || list.is_damaged);
     let is_new = !(local.has_pods || has_valid_data);
     let ring_exists = list.members(nodes).any(|entry| entry.node != own);
     if is_new {

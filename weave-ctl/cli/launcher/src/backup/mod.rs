@@ -16,6 +16,7 @@ pub(crate) use restore::check_not_interrupted;
 pub use restore::restore;
 use weave_daemon::host_key;
 use weave_daemon::store::{self, StoreSnapshot};
+use weave_os::file::IfFound as _;
 use weave_os::file::replace_durably;
 use weave_types::file_names::{PASSWORD, PASSWORD_FILES};
 use weave_types::paths::absolute;
@@ -111,7 +112,7 @@ fn read_passwords(directories: &[PathBuf]) -> Result<BTreeMap<String, Vec<u8>>, 
     let mut files = BTreeMap::new();
     if let Some(directory) = directories
         .iter()
-        .find(|directory| directory.join(PASSWORD).exists())
+        .find(|directory| directory.join(PASSWORD).try_exists().unwrap_or(true))
     {
         for name in PASSWORD_FILES {
             let content = if_present(&directory.join(name), fs::read)?;
@@ -128,12 +129,20 @@ fn read_policies(directory: &Path) -> Result<BTreeMap<String, String>, Failure> 
         let name = entry.file_name().to_string_lossy().into_owned();
         let path = entry.path();
 
+        if !is_policy_file(&name)
+            || !if_present(&path, fs::metadata)?.is_some_and(|found| found.is_file())
+        {
+            continue;
+        }
+
         // Skip files that other users can modify. The daemon ignores them, and a restore would turn
         // them into trusted files owned by root.
-        if is_policy_file(&name)
-            && path.is_file()
-            && weave_os::trusted_path::check_trusted(&path).is_ok()
-        {
+        if let Err(why) = weave_os::trusted_path::check_trusted(&path) {
+            note(&format!(
+                "WARNING: the backup leaves out {}: {why}",
+                path.display()
+            ));
+        } else {
             let content = if_present(&path, fs::read_to_string)?;
             files.extend(content.map(|content| (name, content)));
         }
@@ -157,12 +166,19 @@ fn if_present<'a, T>(
 /// Atomically writes a backup that only its owner can read, refusing to overwrite any other kind of
 /// file. The temporary name is random, because a fixed one may be taken in the user's directory.
 fn write_private(file: &Path, bytes: &[u8]) -> io::Result<()> {
-    if file.symlink_metadata().is_ok_and(|found| !found.is_file()) {
+    if file
+        .symlink_metadata()
+        .if_found()?
+        .is_some_and(|found| !found.is_file())
+    {
         return Err(io::Error::other(
             "it is not a regular file. '-' writes to standard output",
         ));
     }
-    if fs::File::open(file).is_ok_and(format::is_foreign) {
+    if fs::File::open(file)
+        .if_found()?
+        .is_some_and(format::is_foreign)
+    {
         return Err(io::Error::other(
             "it exists, and is not a backup. Choose another name",
         ));
@@ -171,10 +187,9 @@ fn write_private(file: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = file.with_file_name(format!(".weave-{:016x}.new", rand::random::<u64>()));
     let written =
         replace_durably(&temporary, bytes, 0o600).and_then(|()| fs::rename(&temporary, file));
-    if written.is_err() {
-        let _ = fs::remove_file(&temporary);
-    }
-    written.and_then(|()| sync_directory_of(file))
+    written
+        .and(weave_os::file::remove(&temporary))
+        .and_then(|()| sync_directory_of(file))
 }
 
 fn sync_directory_of(file: &Path) -> io::Result<()> {

@@ -16,13 +16,14 @@ use weave_daemon::restore::{PresentInterfaces, merge};
 use weave_daemon::saved_password::SavedPassword;
 use weave_daemon::store::{StoreError, StoreSnapshot};
 use weave_membership::roster::Credentials;
+use weave_os::file::IfFound as _;
 use weave_os::file::{replace_durably, replace_private};
 use weave_process::lock::DaemonLock;
 
 use super::format::{Backup, FormatError};
 use super::{STDIO, read_policies, store_file, sync_directory_of};
 use crate::launch::{self, saved};
-use crate::{Env, Failure, Outcome, Paths, block_on, need_root, note, reset};
+use crate::{Env, Failure, Outcome, Paths, block_on, need_root, note};
 
 /// Marker file that exists in the data directory while a restore is writing files.
 const MARKER: &str = "weave.restoring";
@@ -30,7 +31,14 @@ const OTHER_HOST: &str = "This machine has the data of another host than the bac
 
 /// Fails if this host's files may be partly old and partly new.
 pub(crate) fn check_not_interrupted(paths: &Paths) -> Outcome {
-    if paths.data_dir.join(MARKER).exists() {
+    // Other users cannot look, and are refused later with a clearer message.
+    if need_root().is_ok()
+        && paths
+            .data_dir
+            .join(MARKER)
+            .try_exists()
+            .map_err(Failure::error)?
+    {
         bail!(
             "A restore of this host was interrupted. Run 'weave restore FILE' again, or start over with 'weave reset --force'."
         );
@@ -90,13 +98,13 @@ fn combine_with_host(mut backup: Backup, env: &Env) -> Result<Backup, Failure> {
     let config = options.config()?;
     let directories = options.directories(&env.paths);
 
-    let local_store = match StoreSnapshot::take(&store_file(options, env)?) {
-        Err(error @ StoreError::Version(..)) => return Err(Failure::error(error)),
-        // Ignore a missing or damaged store, as that is the usual reason for a restore.
-        taken => taken.ok(),
+    let local_store = local_store(&store_file(options, env)?)?;
+    let local_credentials = match host_key::load(&directories) {
+        Err(error) if host_key::is_damaged(&error) => None,
+        loaded => loaded
+            .map_err(|error| failure!("cannot read this host's key: {}", error.root_cause()))?,
     };
 
-    let local_credentials = host_key::load(&directories).ok().flatten();
     let bound_name = local_credentials
         .as_ref()
         .and_then(|ours| Some(ours.own()?.name));
@@ -122,7 +130,11 @@ fn combine_with_host(mut backup: Backup, env: &Env) -> Result<Backup, Failure> {
 
     // Prefer the password that the host still has. It may have been changed since the backup to
     // lock somebody out.
-    if (SavedPassword { directories }).load().is_some() {
+    if (SavedPassword { directories })
+        .load()
+        .map_err(Failure::error)?
+        .is_some()
+    {
         backup.passwords.clear();
     }
     if read_policies(&config.policy_dir).is_ok_and(|present| present == backup.policies) {
@@ -138,6 +150,20 @@ fn combine_with_host(mut backup: Backup, env: &Env) -> Result<Backup, Failure> {
     )
     .map_err(Failure::error)?;
     Ok(backup)
+}
+
+/// Reads this host's store; `None` if it is missing or damaged, which is the usual reason for a
+/// restore. One that cannot be read may be newer than the backup.
+fn local_store(file: &Path) -> Result<Option<StoreSnapshot>, Failure> {
+    if !file.try_exists().map_err(Failure::error)? {
+        return Ok(None);
+    }
+    match StoreSnapshot::take(file) {
+        Ok(store) => Ok(Some(store)),
+        Err(StoreError::Corrupt(..)) => Ok(None),
+        Err(error @ StoreError::Version(..)) => Err(Failure::error(error)),
+        Err(error) => bail!("{error}. If it cannot be repaired, move it away."),
+    }
 }
 
 fn peer_name_in(store: &StoreSnapshot) -> Option<weave_types::name::PeerName> {
@@ -181,7 +207,7 @@ fn write(backup: &Backup, env: &Env) -> Outcome {
     .map_err(incomplete)?;
     saved::write(&env.paths, &backup.options)?;
 
-    let removed = reset::remove(&marker).and_then(|()| sync_directory_of(&marker));
+    let removed = weave_os::file::remove(&marker).and_then(|()| sync_directory_of(&marker));
     removed.map_err(|error| incomplete(error.into()))
 }
 
@@ -207,7 +233,9 @@ fn write_data(backup: &Backup, store: &Path, directories: &[PathBuf]) -> anyhow:
 }
 
 fn write_config(backup: &Backup, file: &Path) -> anyhow::Result<()> {
-    let present = fs::read(file).ok();
+    let present = fs::read(file)
+        .if_found()
+        .with_context(|| format!("cannot read {}", file.display()))?;
     let Some(text) = backup
         .config
         .as_ref()
@@ -234,14 +262,19 @@ fn write_policies(backup: &Backup, aside: &Path, policy_dir: &Path) -> anyhow::R
         return Ok(());
     }
 
-    reset::remove(aside)?;
+    weave_os::file::remove(aside)?;
     for (name, text) in &backup.policies {
         write_file(&aside.join(name), text.as_bytes(), 0o644)?;
     }
 
     // Remove the policy directory if it is empty. An empty directory would withdraw this host's
     // policies, while a missing one leaves them in force.
-    let _ = fs::remove_dir(policy_dir);
+    if let Err(error) = weave_os::file::remove_dir_if_empty(policy_dir) {
+        note(&format!(
+            "WARNING: cannot remove {}: {error}. While it is empty, it withdraws this host's policies.",
+            policy_dir.display()
+        ));
+    }
     note(&format!(
         "NOTE: the backup's policy files are in {}. Compare them with 'weave policy list', and move them to {}.",
         aside.display(),

@@ -126,7 +126,7 @@ impl NodeRollback<'_> {
 
     async fn step(&self, previous: RollbackProgress) -> Result<RollbackProgress> {
         let paths = &self.env.paths;
-        let owns_addresses = placeholder::is_installed(&paths.data_dir);
+        let owns_addresses = placeholder::is_installed(&paths.data_dir)?;
         if !owns_addresses && !pins::is_enabled(&paths.bpf_dir) {
             return Ok(RollbackProgress::Idle);
         }
@@ -230,7 +230,7 @@ impl NodeRollback<'_> {
             DeviceMark::Restricted.set(&self.nl, &port, false).await?;
         }
 
-        Ok(reset::remove(&self.env.paths.bpf_dir)?)
+        Ok(weave_os::file::remove(&self.env.paths.bpf_dir)?)
     }
 }
 

@@ -179,7 +179,9 @@ impl ConfigLayers {
         }
 
         let directories = self.directories(&env.paths);
-        let passwords = SavedPassword { directories }.load();
+        let passwords = SavedPassword { directories }
+            .load()
+            .map_err(Failure::error)?;
         if !env.password.is_empty() && passwords.is_none_or(|saved| saved.current != env.password) {
             note("WARNING: a restart ignores WEAVE_PASSWORD. See 'weave password --help'.");
         }

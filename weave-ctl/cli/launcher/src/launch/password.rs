@@ -158,7 +158,7 @@ pub(super) fn keep(options: &mut LaunchOptions) -> Result<Option<&'static str>, 
             Some("NOTE: this host keeps the password of its last launch; --no-password removes it.")
         }
     };
-    if let Some(passwords) = saved.load() {
+    if let Some(passwords) = saved.load().map_err(fatal)? {
         options.password = Some(passwords.current);
         return Ok(message);
     }

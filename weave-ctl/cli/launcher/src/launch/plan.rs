@@ -92,14 +92,14 @@ pub(super) fn configure(
         // A user who is not root cannot read the saved options. Ignore that here, because the
         // launch is refused later with a clearer message.
         Err(_) if need_root().is_err() => {}
-        Err(failure) if keeps_all && !is_member => {
+        Err(error @ saved::UnusableOptions::Unreadable(..)) => return Err(fatal(error)),
+        Err(error) if keeps_all && !is_member => {
             weave_daemon::check_options(&checked(&found, env)?).map_err(fatal)?;
             return Err(fatal(format!(
-                "{}. Launch with all options and peers, without --resume; the host keeps its key or password. {CLUSTER_OPTIONS}",
-                failure.text
+                "{error}. Launch with all options and peers, without --resume; the host keeps its key or password. {CLUSTER_OPTIONS}"
             )));
         }
-        Err(failure) => this.notes.push(format!("WARNING: {}", failure.text)),
+        Err(error) => this.notes.push(format!("WARNING: {error}")),
     }
 
     this.layers = this.previous.clone().unwrap_or_default();
@@ -134,13 +134,15 @@ pub(super) fn configure(
     Ok(this)
 }
 
-/// Returns whether a directory has the data file of weave or of Weave Net. A failed launch may
-/// leave other files.
+/// Returns whether a directory may have the data file of weave or of Weave Net. A failed launch
+/// may leave other files.
 fn has_database(directory: &Path) -> bool {
-    presence::our_files(directory)
-        .iter()
-        .filter_map(|file| file.extension())
-        .any(|extension| extension == "redb" || extension == "db")
+    let Ok(files) = presence::our_files(directory) else {
+        // Other users cannot list it, and are refused later with a clearer message.
+        return need_root().is_ok();
+    };
+    let mut extensions = files.iter().filter_map(|file| file.extension());
+    extensions.any(|extension| extension == "redb" || extension == "db")
 }
 
 impl ConfiguredLaunch {
@@ -302,10 +304,9 @@ impl ConfiguredLaunch {
                 .await?
                 .find_link(&config.weave_bridge)
                 .await?)
-        });
-
+        })?;
         if config.ipalloc_range6.is_none()
-            && let Ok(Some(bridge)) = bridge
+            && let Some(bridge) = bridge
             && let Some(range) = ipv6::stored_range(&bridge)
         {
             self.layers.cluster.set(

@@ -3,6 +3,7 @@
 //! `checked` turns the configuration into `ProxyOptions`. The proxy listens on TCP only where an
 //! option says so, and then copies the TLS settings of the local Docker daemon.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use regex::Regex;
@@ -12,6 +13,7 @@ use weave_daemon::options::{ActivationMode, ProxyOptions};
 use weave_docker::proxy::ListenAddress;
 use weave_docker_client::tls::{self, TlsOptions};
 use weave_docker_client::{EngineAddress, EngineUrl};
+use weave_os::file::IfFound as _;
 use weave_types::paths::absolute;
 
 use super::options::{InvalidLaunchConfig, fatal, invalid};
@@ -29,7 +31,7 @@ pub(super) fn checked(
     docker_api: Option<&EngineUrl>,
     env: &DockerEnv,
     run_dir: &Path,
-    daemons: impl FnOnce() -> Vec<Vec<String>>,
+    daemons: impl FnOnce() -> io::Result<Vec<Vec<String>>>,
 ) -> Result<ProxyOptions, InvalidLaunchConfig> {
     let run = match (args.proxy, docker_api) {
         (Some(false), _) | (None, None) => ActivationMode::Off,
@@ -67,7 +69,8 @@ pub(super) fn checked(
         .iter()
         .any(|(_, place)| matches!(place, ListenAddress::Tcp(_) | ListenAddress::Inherited(_)));
     let (tls, mut notes) = if run != ActivationMode::Off && has_tcp {
-        tls(&args.proxy_tls, env, daemons)
+        tls(&args.proxy_tls, env, daemons).map_err(|error| invalid(&["no-detect-tls"], format!(
+"Could not start proxy: cannot tell whether Docker requires TLS: {error}. Supply TLS options, or --no-detect-tls")))?
     } else {
         (tls_from_flags(&args.proxy_tls, env), Vec::new())
     };
@@ -212,18 +215,18 @@ fn tls_from_flags(args: &ProxyTls, env: &DockerEnv) -> Option<TlsOptions> {
 fn tls(
     args: &ProxyTls,
     env: &DockerEnv,
-    daemons: impl FnOnce() -> Vec<Vec<String>>,
-) -> (Option<TlsOptions>, Vec<String>) {
+    daemons: impl FnOnce() -> io::Result<Vec<Vec<String>>>,
+) -> io::Result<(Option<TlsOptions>, Vec<String>)> {
     let files = [&args.tlscacert, &args.tlscert, &args.tlskey];
     let has_files = files.iter().any(|file| file.is_some());
     let has_tls_flag = args.tls.is_some() || args.tlsverify.is_some();
     if has_tls_flag || has_files || args.no_detect_tls {
         let note = "WARNING: certificates were given, but neither --tls nor --tlsverify: the proxy does not use TLS, and every client that reaches it has root access to this host.";
         let notes = (has_files && !has_tls_flag).then(|| note.to_owned());
-        return (tls_from_flags(args, env), notes.into_iter().collect());
+        return Ok((tls_from_flags(args, env), notes.into_iter().collect()));
     }
 
-    match daemons().into_iter().next() {
+    Ok(match daemons()?.into_iter().next() {
         Some(words) => (tls_from_flags(&docker_tls_flags(&words), env), Vec::new()),
         None => {
             let note = "Warning: unable to detect proxy TLS configuration. To enable TLS, launch the proxy with \
@@ -231,7 +234,7 @@ fn tls(
                         option.";
             (None, vec![note.to_owned()])
         }
-    }
+    })
 }
 
 /// TLS flags of a Docker daemon.
@@ -257,39 +260,39 @@ fn docker_tls_flags(words: &[String]) -> ProxyTls {
 }
 
 /// Command lines of all local Docker daemons, with the TLS options of their configuration files.
-pub(super) fn docker_daemons() -> Vec<Vec<String>> {
-    std::fs::read_dir("/proc")
-        .into_iter()
+pub(super) fn docker_daemons() -> io::Result<Vec<Vec<String>>> {
+    let mut daemons = Vec::new();
+    // A process may end at any time.
+    for process in procfs::process::all_processes()
+        .map_err(io::Error::other)?
         .flatten()
-        .flatten()
-        .filter_map(|process| docker_command_line(&process.path()))
-        .collect()
+    {
+        if let Ok(mut words) = process.cmdline()
+            && is_docker_daemon(&words)
+        {
+            // Other users cannot read the file, but cannot start a proxy either.
+            if crate::need_root().is_ok() {
+                let root = format!("/proc/{}/root", process.pid);
+                words.extend(tls_options_from_config(&words, Path::new(&root))?);
+            }
+            daemons.push(words);
+        }
+    }
+    Ok(daemons)
 }
 
-/// Returns the command line of the process with this directory in `/proc`, if it is a Docker
-/// daemon.
-fn docker_command_line(process: &Path) -> Option<Vec<String>> {
-    let line = std::fs::read(process.join("cmdline")).ok()?;
-    let mut words: Vec<String> = String::from_utf8_lossy(&line)
-        .split('\0')
-        .map(str::to_owned)
-        .collect();
-
-    let program = Path::new(words.first()?).file_name()?.to_str()?;
-    let is_old_daemon =
-        program == "docker" && words.iter().any(|word| word == "daemon" || word == "-d");
-    if program != "dockerd" && !is_old_daemon {
-        return None;
+fn is_docker_daemon(words: &[String]) -> bool {
+    match words.first().and_then(|program| program.rsplit('/').next()) {
+        Some("dockerd") => true,
+        Some("docker") => words.iter().any(|word| word == "daemon" || word == "-d"),
+        _ => false,
     }
-
-    words.extend(tls_options_from_config(&words, &process.join("root")));
-    Some(words)
 }
 
 /// Returns the TLS settings in a Docker daemon's configuration file, formatted as command-line
 /// options. `root` is the root of that daemon's file system. They cannot conflict with the real
 /// command line, because Docker refuses an option that is set in both places.
-fn tls_options_from_config(words: &[String], root: &Path) -> Vec<String> {
+fn tls_options_from_config(words: &[String], root: &Path) -> io::Result<Vec<String>> {
     let mut after = words
         .iter()
         .skip_while(|word| *word != "--config-file")
@@ -299,16 +302,25 @@ fn tls_options_from_config(words: &[String], root: &Path) -> Vec<String> {
         .find_map(|word| word.strip_prefix("--config-file="));
     let path = given.or(after.next().map(String::as_str));
     let path = root.join(path.unwrap_or(CONFIGURATION).trim_start_matches('/'));
-    let file: serde_json::Value = weave_os::file::read_json(&path).unwrap_or_default();
+    let content = std::fs::read(&path)
+        .if_found()
+        .map_err(|error| io::Error::other(format!("{}: {error}", path.display())))?;
 
-    ["tls", "tlsverify", "tlscacert", "tlscert", "tlskey"]
+    // Docker accepts an empty file.
+    let file: serde_json::Value = match content.unwrap_or_default().trim_ascii() {
+        [] => serde_json::Value::Null,
+        json => serde_json::from_slice(json)
+            .map_err(|error| io::Error::other(format!("{}: {error}", path.display())))?,
+    };
+
+    let options = ["tls", "tlsverify", "tlscacert", "tlscert", "tlskey"]
         .into_iter()
         .filter_map(|name| match file.get(name)? {
             serde_json::Value::String(value) => Some(format!("--{name}={value}")),
             serde_json::Value::Bool(value) => Some(format!("--{name}={value}")),
             _ => None,
-        })
-        .collect()
+        });
+    Ok(options.collect())
 }
 
 #[cfg(test)]
@@ -350,7 +362,7 @@ mod tests {
             EngineUrl::new(api).as_ref(),
             &env(client),
             Path::new("/run/weave"),
-            || daemon.map(words).into_iter().collect(),
+            || Ok(daemon.map(words).into_iter().collect()),
         )
         .map_err(|invalid| invalid.explain(&weave_config::Layer::default()))
     }
@@ -485,8 +497,9 @@ mod tests {
     #[test]
     fn tls_options_in_dockers_configuration_file() {
         let root = tempfile::tempdir().unwrap();
-        let found =
-            |line: &str| tls_options_from_config(&crate::launch::tests::words(line), root.path());
+        let found = |line: &str| {
+            tls_options_from_config(&crate::launch::tests::words(line), root.path()).unwrap()
+        };
         assert_eq!(found("dockerd"), [""; 0]);
 
         write(

@@ -34,7 +34,7 @@ pub(crate) enum HostStanding {
 impl HostStanding {
     /// A host counts as a member if it has saved data, whether from weave or from Weave Net.
     pub(crate) fn of(paths: &Paths) -> Self {
-        if presence::has_data(paths) {
+        if presence::has_data(paths).unwrap_or(true) {
             Self::Member
         } else {
             Self::Newcomer

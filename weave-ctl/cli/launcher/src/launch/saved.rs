@@ -5,6 +5,7 @@ use std::{fs, io};
 
 use weave_client::presence::OPTIONS_FILE;
 use weave_daemon::saved_password::SavedPassword;
+use weave_os::file::IfFound as _;
 use weave_os::file::replace_private;
 use weave_types::file_names;
 use weave_types::paths::absolute;
@@ -25,38 +26,35 @@ pub(crate) fn directories(paths: &Paths, data_dir: Option<&Path>) -> Vec<PathBuf
 }
 
 /// Returns the first copy that can be read; `None` if there is no copy.
-pub(super) fn load(directories: &[PathBuf]) -> Result<Option<ConfigLayers>, Failure> {
+pub(super) fn load(directories: &[PathBuf]) -> Result<Option<ConfigLayers>, UnusableOptions> {
     let mut result = Ok(None);
-    let paths = directories
-        .iter()
-        .map(|directory| directory.join(OPTIONS_FILE));
-
-    for path in paths.filter(|path| path.exists()) {
-        match fs::read(&path).and_then(|text| parse(&text)) {
-            Ok(layers) => return Ok(Some(layers)),
-            Err(error) => {
-                result = Err(failure!(
-                    "cannot read the options of the last launch from {}: {error}",
-                    path.display()
-                ))
-            }
+    for directory in directories {
+        let path = directory.join(OPTIONS_FILE);
+        match fs::read(&path).if_found() {
+            Ok(None) => {}
+            Ok(Some(text)) => match serde_json::from_slice(&text) {
+                Ok(layers) => return Ok(Some(layers)),
+                Err(error) => result = result.and(Err(UnusableOptions::Damaged(path, error))),
+            },
+            Err(error) => result = Err(UnusableOptions::Unreadable(path, error)),
         }
     }
-
     result
 }
 
-fn parse(text: &[u8]) -> io::Result<ConfigLayers> {
-    serde_json::from_slice(text).map_err(|error| {
-        io::Error::other(format!(
-            "the file is damaged ({error}): restore a backup, or run 'weave reset --force'"
-        ))
-    })
+/// Why no saved copy of the options can be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UnusableOptions {
+    /// The options may still be there, so nothing may replace them.
+    #[error("cannot read the options of the last launch from {}: {}", .0.display(), .1)]
+    Unreadable(PathBuf, io::Error),
+    #[error("cannot read the options of the last launch from {}: the file is damaged ({}): restore a backup, or run 'weave reset --force'", .0.display(), .1)]
+    Damaged(PathBuf, serde_json::Error),
 }
 
 /// Returns the saved configuration; `None` if there is none.
 pub(crate) fn read(paths: &Paths) -> Result<Option<ConfigLayers>, Failure> {
-    load(&directories(paths, None))
+    load(&directories(paths, None)).map_err(Failure::error)
 }
 
 /// Writes the configuration to every directory that keeps a copy. If one write fails, the others
@@ -84,21 +82,26 @@ pub(crate) fn retry_file(paths: &Paths) {
     {
         layers.failed_file = None;
         // A full disk must not prevent a start, and the copy in the run directory is enough.
-        let _ = write(paths, &layers);
+        if let Err(failure) = write(paths, &layers) {
+            crate::note(&format!("WARNING: {}", failure.text));
+        }
     }
 }
 
 /// Removes the saved options, the password and the key. The configuration file stays.
 pub(crate) fn forget(paths: &Paths) -> io::Result<()> {
-    let directories = read(paths)
-        .ok()
-        .flatten()
-        .unwrap_or_default()
-        .directories(paths);
+    let layers = read(paths).unwrap_or_else(|failure| {
+        crate::note(&format!(
+            "WARNING: a key or password in a --data-dir of its own stays: {}",
+            failure.text
+        ));
+        None
+    });
+    let directories = layers.unwrap_or_default().directories(paths);
 
     for directory in &directories {
         for name in [OPTIONS_FILE, file_names::CREDENTIALS] {
-            crate::reset::remove(&directory.join(name))?;
+            weave_os::file::remove(&directory.join(name))?;
         }
     }
 

@@ -229,7 +229,10 @@ fn restartable_args(
 ) -> Result<Vec<String>, Failure> {
     let mut all = vec!["launch".to_owned(), "--foreground".to_owned()];
     if let Some(password) = &options.password {
-        let passwords = options.saved_password.starting_with(password.clone());
+        let passwords = options
+            .saved_password
+            .starting_with(password.clone())
+            .map_err(|e| failed("save the password", &e))?;
         let directories = vec![directory.to_owned()];
         let saved = SavedPassword { directories }.save(&passwords);
         saved.map_err(|e| failed("save the password", &e))?;

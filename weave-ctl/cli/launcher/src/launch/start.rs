@@ -141,7 +141,9 @@ pub(super) fn run(
 
     let credentials = match host_key::load(&options.saved_password.directories) {
         Err(error) if options.host_key != Some(false) => return Err(fatal(format!("{error:#}"))),
-        loaded => loaded.unwrap_or_default(),
+        // The key is being given up.
+        Err(_) => None,
+        Ok(credentials) => credentials,
     };
     let standing = if replaces || credentials.is_some() {
         HostStanding::Member

@@ -361,8 +361,16 @@ fn stop_unit(unit: &str) -> io::Result<()> {
 /// Stops the service, also while it waits for a restart, and removes the options of `launch`.
 /// Returns whether a restart was pending.
 pub(super) fn stop(at_boot: AtBoot) -> bool {
-    if !is_available() || property("LoadState") != "loaded" {
+    if !is_available() {
         return false;
+    }
+    match property("LoadState").as_str() {
+        "loaded" => {}
+        "" => {
+            note("WARNING: weave may be started again: systemd does not answer");
+            return false;
+        }
+        _ => return false,
     }
 
     let restarting = is_restarting();

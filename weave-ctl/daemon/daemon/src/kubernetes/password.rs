@@ -8,6 +8,7 @@ use weave_kube::api::KubeApi;
 use weave_kube::secret::{ClusterSecret, SECRET, SecretState};
 use weave_mesh::crypto::Password;
 use weave_node_handle::NodeHandle;
+use weave_os::channel::QueueOrDiscard as _;
 
 use super::{RETRY_DELAY, retry};
 
@@ -72,23 +73,28 @@ pub(super) async fn follow(
 
     let Some(mut current) = current else {
         if let Some(first) = passwords.next().await {
-            let _stops_anyway = restart.send(first).await;
+            restart.send_or_discard(first).await;
         }
         return;
     };
 
     // An earlier daemon may have left a change unfinished.
     let mut is_changing = true;
+    let mut wanted = current.clone();
     loop {
+        if wanted != current {
+            match node.change_password(wanted.clone()).await {
+                Ok(_) => current = wanted.clone(),
+                Err(why) => tracing::warn!(error = %why, "cannot change the password"),
+            }
+            is_changing = true;
+        }
+
         tokio::select! {
             Some(new) = passwords.next() => {
-                if new != current {
+                if new != wanted {
                     tracing::info!("the Secret {SECRET} has a new password");
-                    if let Err(why) = node.change_password(new.clone()).await {
-                        tracing::warn!(error = %why, "cannot change the password");
-                    }
-                    current = new;
-                    is_changing = true;
+                    wanted = new;
                 }
             }
             // Keep trying to finish the change, which fails while any neighbour still uses the

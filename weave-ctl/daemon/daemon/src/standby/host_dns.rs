@@ -30,8 +30,8 @@ pub(crate) struct DnsHandover {
 }
 
 impl DnsHandover {
-    pub(super) fn read(run_dir: &Path) -> Option<Self> {
-        file::read_json(&run_dir.join(FILE_NAME))
+    pub(super) fn read(run_dir: &Path) -> std::io::Result<Option<Self>> {
+        file::read_json_if_present(&run_dir.join(FILE_NAME))
     }
 
     pub(crate) fn write(&self, run_dir: &Path) {
@@ -45,20 +45,28 @@ impl DnsHandover {
 /// Returns whether the standby process keeps the host's DNS port for containers.
 #[must_use]
 pub fn keeps_dns_port(run_dir: &Path) -> bool {
-    DnsHandover::read(run_dir).is_some()
+    !matches!(DnsHandover::read(run_dir), Ok(None))
 }
 
 /// Lets the standby process close the host's DNS port like the other ports, even if containers use
 /// it.
 pub fn release_dns_port(run_dir: &Path) {
-    // The file may not exist.
-    let _ = std::fs::remove_file(run_dir.join(FILE_NAME));
+    if let Err(error) = file::remove(&run_dir.join(FILE_NAME)) {
+        tracing::warn!(%error, "cannot release the DNS port");
+    }
 }
 
 /// Describes what Docker's containers lose without weave. Without a record, the engine is
 /// `default_engine`, and the containers of `weave dns-args` aren't found.
 pub async fn container_losses(run_dir: &Path, default_engine: Option<&EngineUrl>) -> Vec<String> {
-    let record = DnsHandover::read(run_dir);
+    let record = match DnsHandover::read(run_dir) {
+        Ok(record) => record,
+        Err(error) => {
+            return vec![format!(
+                "DNS in any containers that use weave's (cannot read {FILE_NAME}: {error})"
+            )];
+        }
+    };
     let record = record.as_ref();
     let Some(engine) = record.map(|record| &record.docker).or(default_engine) else {
         return Vec::new();
@@ -78,10 +86,13 @@ pub async fn container_losses(run_dir: &Path, default_engine: Option<&EngineUrl>
 }
 
 /// Returns whether a running container uses the recorded nameserver, assuming that one does if
-/// Docker does not tell in time. This blocks, so another thread must drive the runtime.
+/// the record is unreadable or Docker does not tell in time. This blocks, so another thread must
+/// drive the runtime.
 pub(super) fn has_clients(run_dir: &Path, runtime: &Handle) -> bool {
-    let Some(record) = DnsHandover::read(run_dir) else {
-        return false;
+    let record = match DnsHandover::read(run_dir) {
+        Ok(Some(record)) => record,
+        Ok(None) => return false,
+        Err(_) => return true,
     };
 
     let search = docker::uses_nameserver(&record.docker, |ip| record.settings.is_reached_at(ip));

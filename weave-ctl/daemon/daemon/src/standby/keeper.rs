@@ -185,7 +185,12 @@ impl SocketKeeper {
     /// duty requires.
     pub(super) fn advance(&mut self, elapsed: Duration) {
         self.daemon.advance(elapsed);
-        let host_dns = DnsHandover::read(&self.paths.run_dir).map(|record| record.settings);
+        let host_dns = DnsHandover::read(&self.paths.run_dir)
+            .unwrap_or_else(|error| {
+                tracing::warn!(%error, "cannot read the DNS settings");
+                None
+            })
+            .map(|record| record.settings);
         if let Some(dns) = &host_dns
             && !self.daemon.is_connected()
         {

@@ -92,7 +92,10 @@ impl SavedState {
         let returned = stored.flags.get(RETURNED).filter(|file| !file.is_empty());
         // `weave stop --for-weave-net` saves a fingerprint of Weave Net 2's data file. If the file
         // has changed since, Weave Net 2 has run in the meantime, so import its newer state.
-        let is_newer = returned.is_some_and(|file| *file != legacy::fingerprint(data_dir));
+        let is_newer = match returned {
+            Some(file) => *file != legacy::fingerprint(data_dir)?,
+            None => false,
+        };
         let has_returned = returned.is_some();
         if first_launch || is_newer {
             import_legacy(&mut stored, store, options, nl, name).await?;
@@ -111,8 +114,12 @@ impl SavedState {
             previous.warn(&data_dir.join(store::FILE_NAME));
             identity.had_ring = true;
             has_lost_data = true;
-            let peers = data_loss::read_peers(&data_loss::peers_file(&options.paths, is_encrypted));
-            store.save_updates(&[(KNOWN_PEERS_KEY.to_owned(), peers)].into());
+            match data_loss::read_peers(&data_loss::peers_file(&options.paths, is_encrypted)) {
+                Ok(peers) => store.save_updates(&[(KNOWN_PEERS_KEY.to_owned(), peers)].into()),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot read the copy of the remembered peers")
+                }
+            }
         }
         if has_lost_data
             && options.host_key == Some(true)
@@ -199,7 +206,7 @@ fn record_encryption(
 /// Replaces Weave Net's data file with a placeholder, so that Weave Net cannot start on this
 /// Kubernetes node with address allocations that weave has since changed.
 fn lock_out_weave_net(store: &Store, data_dir: &Path) -> anyhow::Result<()> {
-    if placeholder::is_installed(data_dir) {
+    if placeholder::is_installed(data_dir)? {
         return Ok(());
     }
 
@@ -499,8 +506,9 @@ impl InitialPeers {
             store.save_updates(&[(KNOWN_PEERS_KEY.to_owned(), None)].into());
         }
 
-        // The file is missing unless `weave stop` has run.
-        let _ = std::fs::remove_file(run_dir.join(STOP_FILE));
+        if let Err(error) = weave_os::file::remove(&run_dir.join(STOP_FILE)) {
+            tracing::warn!(%error, "a stale file remains");
+        }
         let peers: Vec<_> = self.targets.texts().cloned().collect();
         store.save_direct_peers(&peers)?;
         for (name, value) in &self.flags {

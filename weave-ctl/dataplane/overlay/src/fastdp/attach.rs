@@ -11,6 +11,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use weave_netlink::TcDirection;
+use weave_os::file::IfFound as _;
 
 use aya::programs::links::{FdLink, LinkError, PinnedLink};
 use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttach, TcHandle};
@@ -352,14 +353,11 @@ fn attach_clsact(program: &mut SchedClassifier, hook: Hook, interface: &str) -> 
 /// Detaches the program of `hook`, if attached.
 pub(crate) fn detach(bpf_dir: &Path, hook: Hook, interface: &str, ifindex: u32) {
     let pin = link_pin(bpf_dir, hook, ifindex);
-    if pin.exists() {
-        if let Err(error) = fs::remove_file(&pin) {
-            tracing::warn!(%error, pin = %pin.display(), "cannot remove a BPF link");
-        }
-        return;
+    match fs::remove_file(&pin).if_found() {
+        Ok(Some(())) => {}
+        Ok(None) => remove_filter_of(hook, interface),
+        Err(error) => tracing::warn!(%error, pin = %pin.display(), "cannot remove a BPF link"),
     }
-
-    remove_filter_of(hook, interface);
 }
 
 /// Removes the clsact filter of `hook`, if there is one.

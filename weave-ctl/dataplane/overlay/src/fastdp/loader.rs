@@ -116,14 +116,24 @@ impl MapLayout {
     }
 
     /// Returns whether the pinned map exists and has this layout.
-    fn matches_pin(&self, maps: &Path) -> bool {
-        self.pinned_info(maps).is_ok_and(|info| {
-            info.key_size() as usize == self.key
-                && info.value_size() as usize == self.value
-                && self
-                    .max_entries
-                    .is_none_or(|size| size == info.max_entries())
-        })
+    fn matches_pin(&self, maps: &Path) -> Result<bool, LoadError> {
+        let path = maps.join(self.name);
+        let failed = |error| LoadError::Pins {
+            path: path.clone(),
+            error,
+        };
+        if !path.try_exists().map_err(failed)? {
+            return Ok(false);
+        }
+
+        let info = self.pinned_info(maps);
+        let info =
+            info.map_err(|error| failed(io::Error::other(weave_types::error_chain(&error))))?;
+        Ok(info.key_size() as usize == self.key
+            && info.value_size() as usize == self.value
+            && self
+                .max_entries
+                .is_none_or(|size| size == info.max_entries()))
     }
 
     /// Returns whether the map is sized by `--max-containers`, and the pinned one has another size
@@ -498,7 +508,11 @@ fn prepare_dir(bpf_dir: &Path, dir: &Path) -> Result<(), LoadError> {
 /// Programs that still run keep their own maps.
 fn remove_incompatible_pins(maps: &Path, entries: u32) -> Result<bool, LoadError> {
     // Reuse the maps only if all of them match, because their contents depend on each other.
-    let is_reused = MAPS.iter().all(|map| map.matches_pin(maps));
+    let mut is_reused = true;
+    for map in MAPS.iter() {
+        is_reused &= map.matches_pin(maps)?;
+    }
+
     let found: Vec<PathBuf> = MAPS
         .iter()
         .filter(|map| !is_reused || map.needs_resize(maps, entries))
@@ -507,9 +521,7 @@ fn remove_incompatible_pins(maps: &Path, entries: u32) -> Result<bool, LoadError
         .collect();
 
     if !is_reused && !found.is_empty() {
-        tracing::info!(
-            "pinned BPF maps are incomplete, unreadable or have another layout: creating new maps"
-        );
+        tracing::info!("pinned BPF maps are incomplete or have another layout: creating new maps");
     }
 
     for path in found {

@@ -319,6 +319,16 @@ impl FastPathMaps {
         self.refused.set(ifindex, None)
     }
 
+    /// Like [`Self::has_networks`], for pins that may be missing or incomplete.
+    pub(super) fn has_pinned_networks(bpf_dir: &Path) -> anyhow::Result<bool> {
+        if !pin_path(bpf_dir, "SUBNETS").try_exists()? {
+            return Ok(false);
+        }
+        let mut subnets = MirroredTrie::<Ipv6, NetworkId>::open(bpf_dir, "SUBNETS")?;
+        subnets.reread()?;
+        Ok(!subnets.written().is_empty())
+    }
+
     /// Returns whether any named network exists.
     pub(super) fn has_networks(&self) -> bool {
         !self.subnets.written().is_empty()

@@ -145,10 +145,14 @@ pub fn entries(subnets: &Subnets) -> impl Iterator<Item = NetworkEntry> {
     })
 }
 
-/// Returns whether an earlier daemon has left named networks in the pinned maps.
+/// Returns whether an earlier daemon may have left named networks in the pinned maps. A map that
+/// cannot be read counts, so that nobody removes the programs that isolate the networks.
 #[must_use]
 pub fn are_pinned(bpf_dir: &Path) -> bool {
-    FastPathMaps::open(bpf_dir).is_ok_and(|maps| maps.has_networks())
+    FastPathMaps::has_pinned_networks(bpf_dir).unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot read the pinned named networks; assuming that there are some");
+        true
+    })
 }
 
 /// Stops the previous daemon's programs from forwarding. The programs on `ports` (interface

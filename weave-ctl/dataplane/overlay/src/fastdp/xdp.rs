@@ -13,6 +13,7 @@ use aya::programs::xdp::XdpLink;
 use aya::programs::{Xdp, XdpMode};
 pub use weave_config::XdpPolicy;
 use weave_netlink::driver::driver;
+use weave_os::file::IfFound as _;
 
 use super::loader::links_dir;
 
@@ -122,9 +123,7 @@ pub(crate) fn link_pin(bpf_dir: &Path, mode: &str, ifindex: u32) -> PathBuf {
 fn detach_others(bpf_dir: &Path, ifindex: u32, keep: Option<&str>) {
     for mode in MODES.into_iter().filter(|mode| Some(*mode) != keep) {
         let pin = link_pin(bpf_dir, mode, ifindex);
-        if pin.exists()
-            && let Err(error) = fs::remove_file(&pin)
-        {
+        if let Err(error) = fs::remove_file(&pin).if_found() {
             tracing::warn!(%error, pin = %pin.display(), "cannot remove a BPF link");
         }
     }

@@ -3,9 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
+use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::Path;
 
+use aya::maps::MapError;
 use aya::maps::lpm_trie::Key;
 use aya::maps::{Array, LpmTrie, MapData};
 use weave_common::policy::{
@@ -44,8 +46,8 @@ impl FlowTables {
             flows.host.seed = RandomState::new().hash_one(0) as u32;
             flows.write()?;
 
-            let keys: Vec<_> = flows.sets.keys().map_while(Result::ok).collect();
-            for key in keys {
+            let keys: Result<Vec<_>, _> = flows.sets.keys().collect();
+            for key in keys.map_err(failed(pins::TRACKED))? {
                 flows.sets.remove(&key).map_err(failed(pins::TRACKED))?;
             }
         }
@@ -78,14 +80,19 @@ impl FlowTables {
     }
 
     /// Removes the tables of a port.
-    pub(super) fn remove(&mut self, ifindex: u32) {
+    pub(super) fn remove(&mut self, ifindex: u32) -> Result<(), MapsError> {
         for origin in Direction::BOTH {
             for level in 0..FLOW_LEVELS {
                 let keys = (0..self.host.sets_in(level))
                     .map(|index| FlowSetKey::new(ifindex, origin, level, index));
                 let mut was_used = false;
                 for key in keys {
-                    was_used |= self.sets.remove(&Key::new(FlowSetKey::BITS, key)).is_ok();
+                    match self.sets.remove(&Key::new(FlowSetKey::BITS, key)) {
+                        Ok(()) => was_used = true,
+                        Err(MapError::SyscallError(error))
+                            if error.io_error.kind() == ErrorKind::NotFound => {}
+                        Err(error) => return Err(failed(pins::TRACKED)(error)),
+                    }
                 }
 
                 // Levels are filled in order, so all levels after an unused one are empty too.
@@ -94,19 +101,24 @@ impl FlowTables {
                 }
             }
         }
+        Ok(())
     }
 
     /// Returns the destinations of the live flows that the container behind a port has initiated.
-    #[must_use]
-    pub fn destinations(&self, ifindex: u32) -> BTreeSet<IpAddr> {
+    ///
+    /// # Errors
+    /// If the map cannot be read.
+    pub fn destinations(&self, ifindex: u32) -> Result<BTreeSet<IpAddr>, MapsError> {
         let now = monotonic_s();
         let mut addresses = BTreeSet::new();
 
         for level in 0..FLOW_LEVELS {
             let sets: Vec<_> = (0..self.host.sets_in(level))
                 .map(|index| FlowSetKey::new(ifindex, Direction::Egress, level, index))
-                .flat_map(|key| self.sets.get(&Key::new(FlowSetKey::BITS, key), 0))
-                .collect();
+                .map(|key| self.sets.get(&Key::new(FlowSetKey::BITS, key), 0))
+                .filter(|set| !matches!(set, Err(MapError::KeyNotFound)))
+                .collect::<Result<_, _>>()
+                .map_err(failed(pins::TRACKED))?;
             if sets.is_empty() {
                 break;
             }
@@ -118,7 +130,7 @@ impl FlowTables {
             addresses.extend(live.map(|state| weave_common::ip_addr(state.flow.remote)));
         }
 
-        addresses
+        Ok(addresses)
     }
 
     /// Returns the number of live entries in the fullest table.

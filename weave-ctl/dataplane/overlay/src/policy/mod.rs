@@ -18,9 +18,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use weave_os::file::IfFound as _;
+
 use anyhow::Context as _;
 use aya::Ebpf;
 use aya::programs::SchedClassifier;
+use nix::net::if_::{if_indextoname, if_nameindex};
 use weave_common::PortSources;
 use weave_common::policy::test_run::Mode;
 use weave_common::policy::{AddressIdentity, Direction, PortRules, TCP, Verdict, mac_word, mark};
@@ -119,7 +122,7 @@ impl Enforcer {
         self.names.retain(named)?;
 
         for ifindex in &before - &self.banks.restricted() {
-            self.flows.remove(ifindex);
+            self.flows.remove(ifindex)?;
         }
         self.flows.is_new = false;
         Ok(())
@@ -246,7 +249,7 @@ impl Enforcer {
         for (ifindex, hook) in unwanted {
             // The interface may still exist: a secondary port stays after its container is
             // detached.
-            if let Ok(name) = nix::net::if_::if_indextoname(ifindex) {
+            if let Ok(name) = if_indextoname(ifindex) {
                 attach::remove_filter_of(hook, &name.to_string_lossy());
             }
         }
@@ -274,8 +277,11 @@ impl Enforcer {
         if !self.filters.iter().any(|(_, hook)| *hook == Hook::ToHost) {
             let program = loader::program(&mut self.ebpf, Hook::Exit)?;
             let path = exit_pin(&self.bpf_dir);
-            let _ = std::fs::remove_file(&path);
-            program.pin(path)?;
+            // Replace the pin in one step, because `guard_exit` takes a missing one for no policy.
+            let new = path.with_file_name(format!("{}_new", pins::EXIT_PROGRAM));
+            std::fs::remove_file(&new).if_found()?;
+            program.pin(&new)?;
+            std::fs::rename(new, path)?;
         }
 
         self.filters.retain(|(ifindex, hook)| {
@@ -290,8 +296,7 @@ impl Enforcer {
         if !self.filters.contains(&(ifindex, hook)) {
             match attach::attach_filter(loader::program(&mut self.ebpf, hook)?, hook, name) {
                 Ok(()) => drop(self.filters.insert((ifindex, hook))),
-                // The interface is gone.
-                Err(_) if nix::net::if_::if_nametoindex(name) != Ok(ifindex) => {}
+                Err(_) if is_gone(ifindex) => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -323,14 +328,14 @@ impl Enforcer {
         self.banks.clear()?;
         self.names.clear()?;
         for ifindex in before {
-            self.flows.remove(ifindex);
+            self.flows.remove(ifindex)?;
         }
 
         for name in interfaces {
             remove_filters(name);
         }
 
-        let _ = std::fs::remove_file(exit_pin(&self.bpf_dir));
+        std::fs::remove_file(exit_pin(&self.bpf_dir)).if_found()?;
         self.filters.clear();
         Ok(())
     }
@@ -360,6 +365,11 @@ impl Enforcer {
     }
 }
 
+/// Returns whether no interface has this index for certain. One that was renamed still exists.
+fn is_gone(ifindex: u32) -> bool {
+    if_nameindex().is_ok_and(|all| all.iter().all(|interface| interface.index() != ifindex))
+}
+
 fn exit_pin(bpf_dir: &Path) -> PathBuf {
     pins::dir(bpf_dir).join(pins::EXIT_PROGRAM)
 }
@@ -370,7 +380,7 @@ fn exit_pin(bpf_dir: &Path) -> PathBuf {
 /// Fails if the kernel refuses. The interface must then not become a port.
 pub fn guard_exit(bpf_dir: &Path, interface: &str) -> anyhow::Result<()> {
     let path = exit_pin(bpf_dir);
-    if path.exists() {
+    if path.try_exists()? {
         attach::attach_filter(&mut SchedClassifier::from_pin(path)?, Hook::Exit, interface)?;
     }
     Ok(())

@@ -237,7 +237,7 @@ async fn sweep(
 ) -> anyhow::Result<()> {
     let containers = connections::containers(nl, world, ports.clone()).await;
     for ifindex in ports {
-        let flows = block_in_place(|| enforcer.flows.destinations(ifindex));
+        let flows = block_in_place(|| enforcer.flows.destinations(ifindex))?;
         let mut used: BTreeMap<_, _> = flows
             .into_iter()
             .map(|address| (address, UseEvidence::Flow))

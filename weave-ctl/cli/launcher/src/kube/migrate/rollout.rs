@@ -195,7 +195,7 @@ impl Rollout<'_> {
             let object: Value = self
                 .kubectl
                 .get(&["daemonset", daemon_set])?
-                .unwrap_or_default();
+                .ok_or_else(|| failure!("the DaemonSet {daemon_set} has vanished"))?;
             if object["status"]["observedGeneration"] == object["metadata"]["generation"] {
                 return Ok(());
             }
