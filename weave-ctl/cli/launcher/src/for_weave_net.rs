@@ -153,7 +153,7 @@ impl ExportDestination {
 /// that answers Docker while no daemon runs. The bridge and the containers' interfaces are kept.
 pub(super) async fn prepare(env: &Env, destination: &ExportDestination) -> Outcome {
     let run_dir = &env.paths.run_dir;
-    crate::restart::end_standby(run_dir);
+    crate::supervision::end_standby(run_dir);
     // The lock prevents a concurrent launch.
     let _lock = DaemonLock::acquire(run_dir).map_err(Failure::error)?;
 

@@ -10,6 +10,7 @@ extern crate weave_client;
 
 pub mod backup;
 pub mod cni;
+mod command_lock;
 mod config_file;
 mod for_weave_net;
 pub mod kube;
@@ -23,6 +24,7 @@ mod plugin_v2;
 pub mod reset;
 pub mod restart;
 pub mod stop;
+mod supervision;
 pub mod trust;
 
 use weave_client::output::{note, out};
@@ -38,7 +40,7 @@ pub fn run_helper(args: &[String], env: &Env) -> Option<Outcome> {
         standby::COMMAND => {
             standby::run(env.paths.clone(), &env.plugin_dir).map_err(|error| failure!("{error:#}"))
         }
-        restart::supervisor::COMMAND => restart::supervisor::run(args, &env.paths),
+        supervision::supervisor::COMMAND => supervision::supervisor::run(args, &env.paths),
         plugin_v2::COMMAND => plugin_v2::launch(),
         _ => return None,
     })

@@ -9,7 +9,7 @@ use std::process::Command;
 use weave_client::systemctl;
 use weave_process::lock::DaemonLock;
 
-use super::restart::systemd;
+use super::supervision::systemd;
 use super::{Env, Failure};
 
 /// Part of the log to print.

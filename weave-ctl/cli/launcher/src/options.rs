@@ -20,7 +20,7 @@ use weave_types::file_names;
 
 use super::launch::layers::ConfigLayers;
 use super::launch::{Flags, saved};
-use super::restart::{self, RunningDaemon};
+use super::restart::RunningDaemon;
 use super::{Env, Failure, Outcome, Paths, block_on, launch, need_root, note};
 use crate::config_file;
 
@@ -322,7 +322,7 @@ pub fn best_known(env: &Env) -> Result<weave_config::Config, Failure> {
 /// Edits the configuration, and restarts the daemon with it. Rolls back if that breaks anything.
 fn change(env: &Env, edit: impl FnOnce(&mut ConfigLayers) -> Outcome) -> Result<Layer, Failure> {
     let paths = &env.paths;
-    let lock = restart::lock(env)?;
+    let lock = crate::command_lock::of_running_host(env)?;
     let old = saved::read(paths)?.ok_or_else(|| {
         failure!(
             "no options are saved on this host. {}",

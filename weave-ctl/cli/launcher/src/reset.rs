@@ -82,7 +82,7 @@ pub async fn reset(settings: &ResetSettings, env: &Env) -> Outcome {
     }
     stop::stop_daemon(paths, STOP_TIMEOUT).await?;
     drop(network_lock);
-    super::restart::free_dns_port(paths);
+    super::supervision::free_dns_port(paths);
 
     end_standby_unless_needed(env);
     remove_plugin_sockets(env);
@@ -184,7 +184,7 @@ fn end_standby_unless_needed(env: &Env) {
             note(&format!("  {network}"));
         }
     } else {
-        super::restart::end_standby(&paths.run_dir);
+        super::supervision::end_standby(&paths.run_dir);
     }
 }
 

@@ -30,7 +30,7 @@ use weave_process::lock::DaemonLock;
 
 use super::for_weave_net::{self, ExportDestination};
 use super::losses::ClusterLeftovers;
-use super::restart::{self, supervisor};
+use super::supervision::{self, supervisor};
 use super::{Env, Failure, Outcome, Paths, losses, need_root, note, out};
 
 /// Signal that ends the daemon for good. After SIGTERM it would be restarted.
@@ -120,10 +120,10 @@ pub async fn stop(purpose: StopPurpose<'_>, env: &Env) -> Outcome {
         purpose,
         StopPurpose::WeaveNet { .. } | StopPurpose::Uninstall
     ) {
-        restart::free_dns_port(&env.paths);
+        supervision::free_dns_port(&env.paths);
     }
     if purpose == StopPurpose::Uninstall {
-        restart::end_standby(&env.paths.run_dir);
+        supervision::end_standby(&env.paths.run_dir);
         super::reset::remove_plugin_sockets(env);
     }
 
@@ -397,7 +397,7 @@ async fn warn_of_named_networks(env: &Env) {
 /// Stops the daemon and prevents its restart, also at boot. Returns whether one was running.
 pub(super) async fn stop_daemon(paths: &Paths, timeout: Duration) -> Result<bool, Failure> {
     let ended = end_daemon(&paths.run_dir, STOP, timeout).await?;
-    Ok(restart::cancel(paths, restart::AtBoot::Disable) || ended)
+    Ok(supervision::cancel(paths, supervision::AtBoot::Disable) || ended)
 }
 
 /// Ends the daemon and its supervisor, which would start it again. A daemon that still runs after

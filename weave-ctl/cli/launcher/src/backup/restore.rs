@@ -58,7 +58,7 @@ pub fn restore(file: &Path, env: &Env) -> Outcome {
     let backup = read(file)
         .map_err(|why| unchanged(failure!("Cannot restore {}: {why}.", file.display())))?;
 
-    let command_lock = launch::wait_for_other_commands(env)?;
+    let command_lock = crate::command_lock::acquire(env)?;
     if presence::is_running(&env.paths.run_dir) || presence::is_restart_pending(&env.paths.run_dir)
     {
         bail!("weave is running. Run 'weave stop' first.");

@@ -24,7 +24,8 @@ use weave_process::lock::DaemonLock;
 use weave_transport::{self as transport, IssuerConnection};
 
 use super::layers::ConfigLayers;
-use super::{Flags, LaunchArgs, RUNNING, range, saved};
+use super::{Flags, LaunchArgs, range, saved};
+use crate::supervision::RUNNING;
 use crate::trust::{read_secret, recovery_text, secret_of};
 use crate::{Env, Failure, Outcome, block_on, need_root, note, out};
 
@@ -91,15 +92,6 @@ impl StartArgs {
     }
 }
 
-/// Waits for any other command that starts the daemon, so that the host gets only one key, password
-/// and supervisor.
-pub(crate) fn wait_for_other_commands(env: &Env) -> Result<File, Failure> {
-    let run_dir = &env.paths.run_dir;
-    fs::create_dir_all(run_dir)
-        .map_err(|error| failure!("cannot create {}: {error}", run_dir.display()))?;
-    crate::restart::lock(env)
-}
-
 /// Fails unless the daemon runs with the configuration that is `wanted`.
 fn check_unchanged(wanted: &ConfigLayers, env: &Env) -> Outcome {
     let running = saved::read(&env.paths)?.unwrap_or_default();
@@ -142,7 +134,7 @@ fn running_cluster(env: &Env) -> Result<Option<hosts::Cluster>, Failure> {
 /// cluster, or the start fails.
 pub fn init(start: StartArgs, env: &Env) -> Outcome {
     need_root()?;
-    let lock = wait_for_other_commands(env)?;
+    let lock = crate::command_lock::acquire(env)?;
     let layers = start.layers(env)?;
 
     if DaemonLock::holder(&env.paths.run_dir).is_none() {
@@ -187,7 +179,7 @@ pub fn join(start: StartArgs, words: &[String], env: &Env) -> Outcome {
     };
 
     // Take the lock only after reading the token, so that a prompt does not block other commands.
-    let lock = wait_for_other_commands(env)?;
+    let lock = crate::command_lock::acquire(env)?;
     // Reload the configuration, because another `join` may have saved the cluster's settings
     // meanwhile.
     let layers = start.layers(env)?;

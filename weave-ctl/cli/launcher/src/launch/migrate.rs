@@ -182,7 +182,7 @@ impl Migration {
         if let Err(failure) = copied.and_then(|()| start::launch(self.args, env, &[])) {
             // Don't restart Weave Net if it wasn't running, or if a concurrent command has started
             // weave.
-            if !old.is_running || failure.code == start::RUNNING {
+            if !old.is_running || failure.code == crate::supervision::RUNNING {
                 return Err(failure);
             }
 

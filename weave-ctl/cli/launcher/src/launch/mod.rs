@@ -21,7 +21,6 @@ mod summary;
 #[cfg(test)]
 mod tests;
 
-pub(super) use entry::wait_for_other_commands;
 pub use entry::{StartArgs, check_invitations, init, join};
 pub use flags::{Flags, LaunchArgs, flag_error, normalised};
 pub use migrate::Migration;
@@ -34,4 +33,4 @@ pub(super) use plan::with_current_file;
 pub(super) use proxy::check_tls;
 pub(super) use spawn::in_own_session;
 pub use start::launch;
-pub(super) use start::{RUNNING, daemon_responds, resume_quietly};
+pub(super) use start::{daemon_responds, resume_quietly};

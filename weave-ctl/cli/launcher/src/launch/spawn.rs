@@ -20,8 +20,8 @@ use weave_types::file_names;
 use weave_types::paths::absolute;
 
 use super::password;
-use super::start::RUNNING;
-use crate::restart::{self, AtBoot, DETACHED, ONCE, supervisor, systemd};
+
+use crate::supervision::{self, AtBoot, DETACHED, ONCE, RUNNING, supervisor, systemd};
 use crate::{Failure, Paths, note};
 
 const TAIL_LINES: usize = 20;
@@ -54,7 +54,7 @@ pub(super) fn start(
 ) -> Result<StartingDaemon, Failure> {
     if options.config.no_restart {
         if systemd::has_options() {
-            restart::cancel(paths, AtBoot::Disable);
+            supervision::cancel(paths, AtBoot::Disable);
         }
 
         let mut command = daemon_command(options)?;
@@ -131,7 +131,7 @@ impl StartingDaemon {
             } else {
                 AtBoot::Disable
             };
-            restart::cancel(paths, at_boot);
+            supervision::cancel(paths, at_boot);
         } else {
             weave_daemon::standby::expect_no_daemon(paths);
         }

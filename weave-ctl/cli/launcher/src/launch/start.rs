@@ -25,7 +25,7 @@ use weave_membership::roster::Credentials;
 use weave_netlink::Netlink;
 use weave_process::lock::{DaemonLock, LockError};
 
-use super::entry::{ClusterEntryMode, wait_for_other_commands};
+use super::entry::ClusterEntryMode;
 use super::flags::{Flags, LaunchArgs};
 use super::options::{fatal, for_launch};
 use super::password;
@@ -37,14 +37,12 @@ use super::saved;
 use super::service;
 use super::spawn::{self, StartingDaemon};
 use super::summary;
-use crate::restart::systemd::SystemctlVerb;
-use crate::restart::{self, DETACHED, ONCE};
 use crate::stop::EndedBy;
+use crate::supervision::systemd::SystemctlVerb;
+use crate::supervision::{self, DETACHED, ONCE, RUNNING};
 use crate::{Env, Failure, Outcome, block_on, need_root, note, out, stop};
 use weave_api::launched::LaunchedOptions;
 
-/// Exit status if a daemon is already running.
-pub(crate) const RUNNING: u8 = 3;
 /// Interval between checks whether the daemon is ready.
 const POLL: Duration = Duration::from_millis(50);
 /// Timeout for a killed daemon to exit.
@@ -63,7 +61,7 @@ pub fn launch(args: LaunchArgs, env: &Env, given_words: &[String]) -> Outcome {
     let launched = run(args, env, given_words, None, None);
 
     if launched.is_err() && !is_daemon {
-        restart::after_failed_launch(&env.paths);
+        supervision::after_failed_launch(&env.paths);
     }
     if is_daemon
         && let Err(failure) = &launched
@@ -82,7 +80,7 @@ pub(crate) fn resume_quietly(env: &Env, command_lock: File) -> Outcome {
     args.mode.resume = true;
     args.is_quiet = true;
     run(args, env, &[], None, Some(command_lock))
-        .inspect_err(|_| restart::after_failed_launch(&env.paths))
+        .inspect_err(|_| supervision::after_failed_launch(&env.paths))
 }
 
 /// Checks the options, and starts the daemon.
@@ -120,7 +118,7 @@ pub(super) fn run(
     // before its daemon could notice another daemon. The daemon itself and the launch within a
     // restart must not wait for the lock, because the command that started them holds it.
     if command_lock.is_none() && !foreground && !replaces {
-        command_lock = Some(wait_for_other_commands(env)?);
+        command_lock = Some(crate::command_lock::acquire(env)?);
     }
 
     // The daemon inherits this limit. If it cannot be raised, fail before a restart stops the old
@@ -337,7 +335,7 @@ fn run_in_background(
         serde_json::to_string(&plan).map_err(Failure::error)?
     );
 
-    let restarts_service = replaces && !once && restart::systemd::has_options();
+    let restarts_service = replaces && !once && supervision::systemd::has_options();
     let verb = if restarts_service {
         SystemctlVerb::Restart
     } else {

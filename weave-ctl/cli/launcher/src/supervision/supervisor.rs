@@ -23,7 +23,7 @@ use weave_client::presence::SUPERVISOR;
 use weave_daemon::watchdog;
 use weave_types::calendar::log_time;
 
-use crate::launch::RUNNING;
+use super::RUNNING;
 use crate::{Failure, Outcome, Paths, block_on};
 
 /// Internal command that only `weave launch` runs.

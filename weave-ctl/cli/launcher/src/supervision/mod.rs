@@ -1,17 +1,17 @@
-//! Restart of the daemon on request, and after a crash or a reboot: by systemd if the host has it,
-//! else by a supervisor process.
+//! Restart of the daemon after a crash or a reboot: by systemd if the host has it, else by a
+//! supervisor process.
 
-mod command;
 pub(super) mod supervisor;
 pub(super) mod systemd;
 
 use std::path::Path;
 
-pub use command::restart;
-pub(super) use command::{RunningDaemon, lock};
 use weave_daemon::standby;
 
 use super::Paths;
+
+/// Exit status if a daemon is already running.
+pub(crate) const RUNNING: u8 = 3;
 
 /// Environment variable that tells the daemon how it was started: [`ONCE`], or a random launch ID
 /// if it will be restarted.

@@ -5,7 +5,6 @@
 //! way.
 
 use std::ffi::OsString;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::process::{Command, Stdio};
 use std::{fs, io};
 
@@ -13,9 +12,10 @@ use procfs::process::Process;
 use weave_client::client::NOT_RUNNING;
 use weave_client::output::progress;
 
-use super::{DETACHED, systemd};
+use crate::command_lock;
 use crate::launch::{check_tls, checked, in_own_session, saved, with_current_file};
 use crate::stop::EndedBy;
+use crate::supervision::{DETACHED, systemd};
 use crate::{Env, Failure, Outcome, block_on, need_root, note, stop};
 
 /// Variables that systemd or the supervisor sets for one specific process. A new daemon must not
@@ -32,16 +32,13 @@ const OF_PARENT: [&str; 8] = [
 ];
 /// Number of log lines that are shown if the service does not start.
 const LOG_LINES: usize = 8;
-/// Lock file in the run directory that serializes starts, restarts, restores and changes of
-/// options. Only root can open it, and it is closed on exec.
-const LOCK: &str = "weave-restart.lock";
 
 /// Replaces the daemon by one with the current configuration.
 ///
 /// # Errors
 /// If no daemon runs, the configuration is invalid, or the new daemon doesn't start.
 pub fn restart(env: &Env) -> Outcome {
-    let lock = lock(env)?;
+    let lock = command_lock::of_running_host(env)?;
     let running = RunningDaemon::find(env)?;
 
     if let Some(layers) = saved::read(&env.paths)? {
@@ -64,30 +61,6 @@ pub fn restart(env: &Env) -> Outcome {
         );
     }
     Ok(())
-}
-
-/// Waits until no other command starts or restarts the daemon. Others wait until the returned file
-/// is closed.
-pub(crate) fn lock(env: &Env) -> Result<fs::File, Failure> {
-    need_root()?;
-
-    let path = env.paths.run_dir.join(LOCK);
-    let mut options = fs::File::options();
-    let file = options.create(true).append(true).mode(0o600).open(&path);
-    let file = file.map_err(|error| lock_failure(&path, &error))?;
-
-    if file.try_lock().is_err() {
-        note("Waiting for another weave command to finish...");
-        file.lock().map_err(|error| lock_failure(&path, &error))?;
-    }
-    Ok(file)
-}
-
-fn lock_failure(path: &std::path::Path, error: &io::Error) -> Failure {
-    match error.kind() {
-        io::ErrorKind::NotFound => Failure::error(NOT_RUNNING),
-        _ => failure!("cannot lock {}: {error}", path.display()),
-    }
 }
 
 /// The running daemon, classified by how it was started.
