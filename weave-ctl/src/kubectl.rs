@@ -179,7 +179,12 @@ struct KilledOnDrop(Child);
 
 impl Drop for KilledOnDrop {
     fn drop(&mut self) {
+        #[expect(clippy::let_underscore_must_use, reason = "it may have exited already")]
         let _ = self.0.kill();
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "its exit status does not matter"
+        )]
         let _ = self.0.wait();
     }
 }

@@ -338,6 +338,10 @@ fn parse(args: &[String]) -> Result<Command, Failure> {
 
     parsed.map_err(|e| match e.kind() {
         clap::error::ErrorKind::DisplayHelp => {
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the reader of the help may have gone"
+            )]
             let _ = e.print();
             Failure::silent(0)
         }
@@ -438,6 +442,10 @@ fn read(command: impl Future<Output = Outcome>) -> Outcome {
 
 /// Prints on standard output. A closed pipe is ignored.
 pub(crate) fn out(text: &str) {
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "the reader of the output may have gone"
+    )]
     let _ = try_out(text);
 }
 

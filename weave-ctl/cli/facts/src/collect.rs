@@ -546,6 +546,8 @@ fn port_users(env: &Env) -> Result<Vec<PortUser>, Failure> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -68,7 +68,7 @@ impl ExportDestination {
             Err(_) => {
                 weave_daemon::host_key::load(&crate::launch::saved::directories(&env.paths, None))
                     .map_err(Failure::error)?
-                    .is_some_and(|ours| ours.roster.is_locked())
+                    .is_some_and(|ours| ours.is_locked())
             }
         };
         if is_locked {

@@ -175,13 +175,17 @@ fn protect(
         None => note(OPEN),
     }
 
-    // Remember the choice for starts at which the API server is unreachable. Errors are ignored,
-    // because a missing marker safely defaults to encryption.
-    let _ = if encrypts {
-        std::fs::remove_file(marker)
+    // Remember the choice for starts at which the API server is unreachable.
+    let remembered = if encrypts {
+        weave_os::file::remove(&marker)
     } else {
         weave_os::file::replace_private(&marker, b"")
     };
+    if let Err(error) = remembered {
+        note(&format!(
+            "WARNING: cannot save whether the cluster encrypts: {error}"
+        ));
+    }
     options.extend((!encrypts).then(|| "--trusted-subnets=0.0.0.0/0,::/0".to_owned()));
     options
 }

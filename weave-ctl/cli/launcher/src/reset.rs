@@ -5,7 +5,7 @@
 //! that fails only causes a warning, so that a half-broken host can still be cleaned up.
 
 use std::net::IpAddr;
-use std::path::Path;
+
 use std::time::{Duration, Instant};
 
 use weave_api_types::Report;
@@ -229,8 +229,7 @@ async fn hand_over(client: &DaemonClient) -> Result<(), String> {
         .request("DELETE", "/peer", &[])
         .await
         .map_err(|error| error.to_string())?;
-    // A host that allocates no addresses has no such route.
-    if reply.status >= 400 && reply.status != 404 {
+    if reply.status >= 400 {
         return Err(reply.body.trim_end().to_owned());
     }
 
@@ -279,7 +278,7 @@ pub(super) async fn remove_tunnels(nl: &Netlink, bridge: &str) -> Result<(), Net
     let xfrm = match Xfrm::open(nl.ns()).await {
         // The kernel has no IPsec.
         Err(NetError::Kernel { source, .. })
-            if source.raw_os_error() == Some(nix::libc::EPROTONOSUPPORT) =>
+            if source.raw_os_error() == Some(libc::EPROTONOSUPPORT) =>
         {
             None
         }

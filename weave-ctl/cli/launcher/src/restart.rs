@@ -16,7 +16,7 @@ use crate::command_lock;
 use crate::launch::{check_tls, checked, in_own_session, saved, with_current_file};
 use crate::stop::EndedBy;
 use crate::supervision::{DETACHED, systemd};
-use crate::{Env, Failure, Outcome, block_on, need_root, note, stop};
+use crate::{Env, Failure, Outcome, block_on, stop};
 
 /// Variables that systemd or the supervisor sets for one specific process. A new daemon must not
 /// inherit them.

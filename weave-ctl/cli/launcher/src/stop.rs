@@ -157,8 +157,12 @@ async fn stop_for_good(env: &Env) -> Result<bool, Failure> {
     let ended = stop_daemon(&env.paths, STOP_TIMEOUT).await?;
 
     // Ignore errors: the run directory is missing if no daemon has run since the boot.
-    if presence::has_data(&env.paths).unwrap_or(true) {
-        let _ = std::fs::write(env.paths.run_dir.join(weave_daemon::STOP_FILE), "");
+    if presence::has_data(&env.paths).unwrap_or(true)
+        && let Err(error) = std::fs::write(env.paths.run_dir.join(weave_daemon::STOP_FILE), "")
+    {
+        note(&format!(
+            "WARNING: cannot record that weave was stopped: {error}"
+        ));
     }
     Ok(ended)
 }

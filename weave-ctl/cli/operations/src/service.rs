@@ -175,9 +175,11 @@ async fn change(
     };
     let sent: Result<_, Failure> = sent.await;
 
-    if sent.is_err() {
-        // Roll back the new addresses. If that fails too, report the original error.
-        let _ = release_addresses(Some(&before), env).await;
+    // Roll back the new addresses.
+    if sent.is_err()
+        && let Err(failure) = release_addresses(Some(&before), env).await
+    {
+        failure.print();
     }
     for address in sent? {
         note(&format!(

@@ -86,7 +86,10 @@ impl Allocator {
 
         self.report_free();
         let update = IpamUnicast::RingUpdate(self.state());
-        // Best effort: gossip delivers the same state.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "gossip delivers the same state"
+        )]
         let _ = self.send(out, to, &update);
     }
 
@@ -131,6 +134,10 @@ impl Allocator {
             (Some(_), Some(sender)) if self.bootstrap.paxos.is_none() => {
                 // Without this reply, the voters would wait for the vote of an observer.
                 if !self.awaits_cluster(out) {
+                    #[expect(
+                        clippy::let_underscore_must_use,
+                        reason = "gossip delivers the same state"
+                    )]
                     let _ = self.send(out, sender, &IpamUnicast::RingUpdate(self.state()));
                 }
             }
@@ -258,6 +265,10 @@ impl Allocator {
         // With host keys the ring does cover `NOWHERE`, so refuse it explicitly. It must never be
         // granted.
         if range == NOWHERE && self.has_host_keys() {
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "without an answer, the peer asks again"
+            )]
             let _ = self.send(out, from, &IpamUnicast::SpaceDenied(range));
             return;
         }
@@ -284,6 +295,10 @@ impl Allocator {
             }
             None => {
                 self.blocks.shortages.push(range);
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "without an answer, the peer asks again"
+                )]
                 let _ = self.send(out, from, &IpamUnicast::SpaceDenied(range));
             }
         }

@@ -158,7 +158,10 @@ impl Allocator {
                 },
             );
             sent += 1;
-            // An unreachable owner is asked again later.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "an unreachable owner is asked again later"
+            )]
             let _ = self.send(out, owner, &IpamUnicast::SpaceRequest(single(addr)));
         }
     }

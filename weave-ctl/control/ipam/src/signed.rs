@@ -262,7 +262,7 @@ impl Allocator {
 
         self.derive_ring();
         if to != self.config.name {
-            // Best effort: gossip delivers it too.
+            #[expect(clippy::let_underscore_must_use, reason = "gossip delivers it too")]
             let _ = self.send(out, to, &IpamUnicast::Delegation(line.into()));
         }
         true

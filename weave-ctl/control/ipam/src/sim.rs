@@ -550,6 +550,10 @@ impl IpamSimulation {
     fn free(&mut self, n: usize, id: &str) {
         self.users.retain(|_, user| *user != (n, id.to_owned()));
         self.step(n, |allocator, _| {
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the owner may have no addresses"
+            )]
             let _ = allocator.free_all(id);
             Ok(())
         });

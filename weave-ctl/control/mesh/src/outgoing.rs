@@ -220,7 +220,10 @@ impl Mesh {
         if !names.is_empty()
             && let Some(connection) = self.connections.get_mut(conn)
         {
-            // This cannot overflow the queue, because the same slot was emptied just now.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the same slot was emptied just now, so the queue has room"
+            )]
             let _ = connection
                 .queue
                 .put(key.clone(), QueueItem::Peers(names), None);

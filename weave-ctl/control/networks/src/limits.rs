@@ -61,6 +61,10 @@ impl MemberLimits {
         for subnet in others.filter(|subnet| *subnet != network.subnet) {
             // Ignore existing subnets that exceed the quota, as happens after a grant is withdrawn.
             // They should not stop the host from using other address blocks.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "only the new subnet must fit"
+            )]
             let _ = quota.take(subnet);
         }
 

@@ -398,8 +398,10 @@ impl NetworkRegistry {
                     .addresses_in_use()
                     .any(|cidr| cidr.network() == subnet)
             {
-                // Ignore failures: if the old network overlaps one that this host uses now, the
-                // current one wins.
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "if the old network overlaps one in use, the current one wins"
+                )]
                 let _ = self
                     .uses
                     .acquire(now, used.definition, &NetworkReference::Addresses);

@@ -170,8 +170,10 @@ impl NetworkUses {
             if let Some(until) = self.leases.get_mut(*network) {
                 *until = (now + SHORT_LEASE).min(*until);
             }
-            // This cannot fail: the network is in the table, so it fits and overlaps no other
-            // network of this host.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "a network in the table fits, and overlaps no other"
+            )]
             let _ = self.add(NetworkDefinition::from(*entry), NetworkReference::Addresses);
         }
 
@@ -206,8 +208,10 @@ impl NetworkUses {
                     continue;
                 }
 
-                // This fails if the two subnets overlap. The network then lives on through the
-                // other hosts that use it.
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "if the subnets overlap, the network lives on through other hosts"
+                )]
                 let _ = self.acquire(now, winner.into(), &NetworkReference::User);
             }
         }

@@ -202,7 +202,10 @@ impl NameTable {
         }
 
         if let Some(range) = self.ipv6 {
-            // Cannot fail: the table is new, so it is not full.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the table is new, so it is not full"
+            )]
             let _ = self.names.register_range(out, range);
         }
 

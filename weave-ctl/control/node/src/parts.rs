@@ -345,8 +345,10 @@ impl NodeGossip {
         self.with(time, takeover_channel::CHANNEL, |_, out| match to {
             None if out.locked_keys().is_some() => {
                 for peer in out.membership().peers {
-                    // Ignore errors. The list includes this host itself, to which there is no
-                    // route.
+                    #[expect(
+                        clippy::let_underscore_must_use,
+                        reason = "the list includes this host, to which there is no route"
+                    )]
                     let _ = out.unicast(peer, message.encode());
                 }
             }

@@ -347,7 +347,10 @@ impl HostTrust {
         {
             let request = ours.key.sign(SignaturePurpose::Enrolment, &self.own);
             for admin in ours.roster.admins() {
-                // A failure can be ignored, because the request is repeated on each tick.
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "the request is repeated on each tick"
+                )]
                 let _ = out.unicast(admin.name, request.clone().into());
             }
         }

@@ -73,7 +73,10 @@ enum PolicyUnicast {
 
 impl PolicyUnicast {
     fn send(&self, out: &mut dyn ChannelContext, to: PeerName) {
-        // Ignore a failure, because the sender does not wait for hosts that are unreachable.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the sender does not wait for hosts that are unreachable"
+        )]
         let _ = out.unicast(to, serde_json::to_vec(self).unwrap_or_default());
     }
 }

@@ -263,7 +263,10 @@ impl Connections {
             ConnectionCommand::Start(conn) => self.start(conn),
             ConnectionCommand::Send(conn, body) => {
                 if let Some(live) = self.live.get(&conn) {
-                    // Ignore a failure, because a writer that has ended has already reported why.
+                    #[expect(
+                        clippy::let_underscore_must_use,
+                        reason = "a writer that has ended has already reported why"
+                    )]
                     let _ = live.writer.send(body);
                 }
             }

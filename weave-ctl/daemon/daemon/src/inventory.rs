@@ -159,7 +159,9 @@ impl InventoryKeeper {
         loop {
             self.store.changed().await;
             let keeper = Arc::clone(&self);
-            let _ = tokio::task::spawn_blocking(move || keeper.update()).await;
+            if let Err(error) = tokio::task::spawn_blocking(move || keeper.update()).await {
+                tracing::warn!(%error, "cannot update the list of settings");
+            }
             tokio::time::sleep(INTERVAL).await;
         }
     }

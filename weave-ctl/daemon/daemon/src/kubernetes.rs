@@ -83,7 +83,9 @@ pub(super) async fn run(parts: KubeTaskContext) {
         tracing::warn!(
             "no node with the address ring is left: exiting, to create a new ring after the restart"
         );
-        let _ = raise(Signal::SIGTERM);
+        if let Err(error) = raise(Signal::SIGTERM) {
+            tracing::warn!(%error, "cannot stop the daemon");
+        }
     };
 
     let policies = watch_policies(&api, &settings, &node);
@@ -149,7 +151,10 @@ async fn finish_takeover(
         }
     };
 
-    // Errors can be ignored, because both only fail when the daemon is stopping.
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "both fail only when the daemon is stopping"
+    )]
     let _ = tokio::join!(takeover.remove_old_rules(), become_ready);
 }
 

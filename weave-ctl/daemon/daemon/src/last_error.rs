@@ -16,6 +16,10 @@ pub fn record(run_dir: &Path, text: &str) {
         .chars()
         .take(MAX_LENGTH)
         .collect();
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "the caller also reports the error itself"
+    )]
     let _ = weave_os::file::replace_private(&run_dir.join(FILE), line.as_bytes());
 }
 
@@ -27,7 +31,9 @@ pub fn read(run_dir: &Path) -> Option<String> {
 
 /// Forgets the error after a clean exit.
 pub(crate) fn clear(run_dir: &Path) {
-    let _ = fs::remove_file(run_dir.join(FILE));
+    if let Err(error) = weave_os::file::remove(&run_dir.join(FILE)) {
+        tracing::warn!(%error, "a stale file remains");
+    }
 }
 
 /// Records each panic of this process, in addition to printing it.

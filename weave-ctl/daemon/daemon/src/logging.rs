@@ -258,7 +258,10 @@ pub(crate) fn init(level: LevelFilter, format: LogFormat, run_dir: Option<PathBu
         .with_max_level(level)
         .finish()
         .with(SpanFields);
-    // Ignore the error, which occurs when a test starts a second daemon in the same process.
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "it is set already only if a test starts a second daemon"
+    )]
     let _ = tracing::subscriber::set_global_default(subscriber);
 }
 

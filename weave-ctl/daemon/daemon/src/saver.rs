@@ -27,9 +27,10 @@ impl NodeStorage {
             Save::Addresses(changes) => self.store.save_ipam(changes)?,
             Save::LearntAddresses(changes) => self.store.save_ipam_or_delay(changes)?,
             Save::Updates(updates) => {
-                if let Some(Some(peers)) = updates.get(KNOWN_PEERS_KEY) {
-                    // Ignore a failure, because this copy is only needed if the store is lost too.
-                    let _ = weave_os::file::replace(&self.peers_file, peers.to_string());
+                if let Some(Some(peers)) = updates.get(KNOWN_PEERS_KEY)
+                    && let Err(error) = weave_os::file::replace(&self.peers_file, peers.to_string())
+                {
+                    tracing::warn!(%error, "cannot save the copy of the remembered peers");
                 }
                 self.store.save_updates(updates);
                 fail_with(self.store.write_failure())?;

@@ -484,8 +484,9 @@ async fn run_once(
         docker = Some(containers.start().await?);
         store.set_strict(true);
         status.is_ready.store(true, Ordering::Release);
-        // Ignored unless systemd is listening.
-        let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+        if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+            tracing::warn!(%error, "cannot notify systemd");
+        }
         weave_docker::service::write_restart_sentinel();
     }
 
@@ -617,7 +618,9 @@ async fn wait_for_exit(
         Ok(ended) => ended,
         Err(_) => {
             tracing::info!("=== received SIGINT/SIGTERM ===");
-            let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
+            if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Stopping]) {
+                tracing::warn!(%error, "cannot notify systemd");
+            }
             running.await
         }
     };

@@ -8,9 +8,9 @@
 //! to repeat it. So a thread that computes, or waits for a processor or a disk, counts as progress
 //! too, for up to five minutes.
 
+use std::io;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
-use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, send};
@@ -71,6 +71,10 @@ impl Watchdog {
     /// Reports that the main loop has completed an iteration. Never blocks.
     pub(crate) fn feed(&self) {
         self.state.send_modify(|state| state.start_deadline = None);
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "a full queue already signals progress"
+        )]
         let _ = self.progress.try_send(());
     }
 
@@ -82,6 +86,10 @@ impl Watchdog {
             .send_modify(|state| state.start_deadline = Some(Instant::now() + BUSY_TIMEOUT));
 
         while self.state.borrow().is_starting() {
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "a full queue already signals progress"
+            )]
             let _ = self.progress.try_send(());
             if let Ok(result) = tokio::time::timeout(INTERVAL, &mut work).await {
                 return result;
@@ -131,8 +139,10 @@ fn relay(reports: &Receiver<()>, state: &watch::Sender<WatchdogState>, standby: 
         // systemd's watchdog only starts once the service is ready. Until then the start timeout
         // applies, so extend that too.
         let extension = NotifyState::ExtendTimeoutUsec(TIMEOUT.as_micros() as u32);
-        if sd_notify::watchdog_enabled().is_some() {
-            let _ = sd_notify::notify(&[NotifyState::Watchdog, extension]);
+        if sd_notify::watchdog_enabled().is_some()
+            && let Err(error) = sd_notify::notify(&[NotifyState::Watchdog, extension])
+        {
+            tracing::warn!(%error, "cannot notify systemd");
         }
     }
 }

@@ -152,7 +152,10 @@ impl ServiceWorker {
             .then(|| Instant::now() + START_GRACE);
 
         loop {
-            // An error appears in the status, and the next iteration tries again.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the status shows the error, and the next iteration tries again"
+            )]
             let _ = self.refresh().await;
             let is_used = !self.services.is_empty();
             tokio::select! {
@@ -195,6 +198,10 @@ impl ServiceWorker {
         // The old targets serve the clients until the new ones are known.
         let looked_up =
             futures_util::future::join_all(new.iter().map(|watched| watched.first_findings()));
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "a slow lookup goes on in the background"
+        )]
         let _ = tokio::time::timeout(LOOKUP_TIMEOUT, looked_up).await;
 
         let old = std::mem::replace(&mut self.services, new);
@@ -210,8 +217,9 @@ impl ServiceWorker {
 
         if done.is_err() {
             self.services = old;
-            // Roll back. If that fails too, the caller still gets the original error.
-            let _ = self.refresh().await;
+            if let Err(error) = self.refresh().await {
+                tracing::warn!(%error, "cannot restore the previous services");
+            }
         }
 
         done

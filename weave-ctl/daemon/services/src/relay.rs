@@ -243,7 +243,9 @@ async fn serve_tcp(listener: TcpListener, mut balancer: Balancer) {
             if !is_complete {
                 // The client gets a reset, so that it does not take the failure for the end of the
                 // data.
-                let _ = client.set_zero_linger();
+                if let Err(error) = client.set_zero_linger() {
+                    tracing::debug!(%error, "cannot reset a connection");
+                }
             }
         });
     }
@@ -294,6 +296,7 @@ async fn relay_replies(
             // Allocate the buffer for each reply, so that idle sessions use little memory.
             let mut reply = Vec::with_capacity(MAX_DATAGRAM);
             if server.try_recv_buf(&mut reply).is_ok() {
+                #[expect(clippy::let_underscore_must_use, reason = "UDP may lose datagrams")]
                 let _ = listener.send_to(&reply, client).await;
             }
         }
@@ -357,7 +360,7 @@ async fn serve_udp(listener: Arc<UdpSocket>, mut balancer: Balancer) {
 
         if let Some(known) = known {
             known.used.notify_one();
-            // A failed send is ignored, like any other lost datagram.
+            #[expect(clippy::let_underscore_must_use, reason = "UDP may lose datagrams")]
             let _ = known.server.send(&datagram).await;
             clients.insert(client, known);
         }

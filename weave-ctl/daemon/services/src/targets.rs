@@ -84,12 +84,20 @@ impl WatchedService {
     /// Waits until all targets were looked up, and briefly for their probes.
     pub(super) async fn first_findings(&self) {
         let mut findings = self.findings.subscribe();
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the sender lives as long as this does"
+        )]
         let _ = findings
             .wait_for(|found| found.lookups.len() == self.service.targets.len())
             .await;
 
         let probed = findings
             .wait_for(|found| !self.service.check || found.health.len() == found.addresses().len());
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "slow probes go on in the background"
+        )]
         let _ = timeout(FIRST_PROBES_TIMEOUT, probed).await;
     }
 }
@@ -161,6 +169,10 @@ impl TargetResolver {
             }
 
             sleep(PAUSE).await;
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the time limit is the next lookup"
+            )]
             let _ = timeout(INTERVAL, zone_changed.changed()).await;
         }
     }

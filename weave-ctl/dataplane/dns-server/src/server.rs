@@ -331,6 +331,10 @@ impl DnsServerState {
         if let Some((_, querier)) = &self.inside {
             let mut querier = querier.clone();
             let identified = querier.wait_for(|querier| *querier != DnsClient::Unknown);
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "a client that stays unidentified is answered as such"
+            )]
             let _ = tokio::time::timeout(DESCRIPTION_TIMEOUT, identified).await;
         }
     }
@@ -666,8 +670,11 @@ impl DnsServerState {
             .values()
             .filter_map(|listener| listener.thread.as_ref())
         {
-            // Every open socket accepts this option.
-            let _ = sockopt::set(&*thread.socket, libc::SOL_SOCKET, libc::SO_TIMESTAMPNS, 1);
+            if let Err(error) =
+                sockopt::set(&*thread.socket, libc::SOL_SOCKET, libc::SO_TIMESTAMPNS, 1)
+            {
+                tracing::warn!(%error, "cannot record when DNS queries arrive");
+            }
         }
     }
 

@@ -79,9 +79,8 @@ pub(crate) async fn serve(shared: Arc<DnsServerState>, listener: TcpListener) {
                 };
                 let shared = shared.clone();
                 connections.spawn(async move {
-                    // Errors of one connection concern only its client, which sees the connection
-                    // close.
-                    let _ = shared
+                    #[expect(clippy::let_underscore_must_use, reason = "the error concerns only the client, which sees the connection close")]
+let _ = shared
                         .charge(serve_connection(&shared, stream, *from.ip()))
                         .await;
                     drop(slot);
@@ -101,6 +100,7 @@ async fn serve_connection(
     mut stream: TcpStream,
     from: Ipv4Addr,
 ) -> io::Result<()> {
+    #[expect(clippy::let_underscore_must_use, reason = "this only affects latency")]
     let _ = stream.set_nodelay(true);
     let arrival = arrival_of(&stream, from)?;
     shared.wait_until_identified().await;

@@ -86,7 +86,10 @@ pub(crate) fn serve(
 /// Waits until the socket may be readable. Returns false if the thread has to stop.
 fn wait_for_query(socket: &UdpSocket, stopped: &PipeReader) -> bool {
     let mut polled = [socket.as_fd(), stopped.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
-    // After an interruption the caller finds nothing to read, and waits again.
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "after an interruption the caller finds nothing to read, and waits again"
+    )]
     let _ = poll(&mut polled, PollTimeout::NONE);
     let [_, stop] = polled;
     stop.any() == Some(false)

@@ -237,6 +237,10 @@ fn bind_unix(path: &Path) -> io::Result<ListeningSocket> {
 impl Drop for Listener {
     fn drop(&mut self) {
         if let ListeningSocket::Unix(_, Some(path)) = &self.socket {
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the next listener replaces a stale socket"
+            )]
             let _ = std::fs::remove_file(path);
         }
     }
@@ -292,6 +296,10 @@ pub async fn serve(listener: Listener, router: Router, stop: impl Future<Output 
     drop(listener);
     stopping.send_replace(());
     let all_ended = async { while connections.join_next().await.is_some() {} };
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "connections that outlast the grace period are cut off"
+    )]
     let _ = tokio::time::timeout(GRACE, all_ended).await;
 }
 

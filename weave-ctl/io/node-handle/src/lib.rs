@@ -152,6 +152,10 @@ impl NodeInbox {
     pub fn deliver(&self, from: PeerName, message: Vec<u8>) {
         let is_small = message.len() <= 16 << 10;
         if is_small || MAX_UNICASTS - self.unicasts.capacity() < MAX_LARGE_UNICASTS {
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "peers must not be able to block the node, and they repeat their requests"
+            )]
             let _ = self.unicasts.try_send((from, message));
         }
     }
@@ -229,6 +233,10 @@ impl NodeHandle {
     /// Queues an input, or drops it if the queue is full. Use this for events that will be
     /// repeated.
     pub fn offer(&self, input: NodeInput) {
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the caller accepts the loss"
+        )]
         let _ = self.queue.try_send((input, None));
     }
 
@@ -239,6 +247,10 @@ impl NodeHandle {
     async fn ask<T: ReplyValue>(&self, request: NodeRequest) -> Result<T, RequestError> {
         let id = self.next_request.fetch_add(1, Ordering::Relaxed);
         let (answer, reply) = oneshot::channel();
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "if the loop has ended, the reply fails below"
+        )]
         let _ = self
             .queue
             .send((NodeInput::Request(id, request), Some(answer)))

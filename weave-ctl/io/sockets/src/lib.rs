@@ -105,6 +105,10 @@ impl SocketFile {
             .symlink_metadata()
             .is_ok_and(|file| file.ino() == self.inode)
         {
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the next listener replaces a stale socket"
+            )]
             let _ = std::fs::remove_file(&self.path);
         }
     }

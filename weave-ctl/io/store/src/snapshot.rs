@@ -80,7 +80,7 @@ impl StoreSnapshot {
     pub fn write(&self, path: &Path) -> Result<(), StoreError> {
         let new = path.with_extension("new");
         // An interrupted attempt may have left its temporary file behind.
-        let _ = fs::remove_file(&new);
+        weave_os::file::remove(&new).map_err(|error| from_io(&new, &error))?;
         Disk::closed(&new).reopen(|| self.content())?;
         fs::rename(&new, path).map_err(|error| from_io(path, &error))
     }

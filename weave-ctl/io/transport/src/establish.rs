@@ -228,8 +228,16 @@ impl EstablishedConnection {
     /// Closes the sending half and waits, at most [`CLOSE_TIMEOUT`], until the remote has closed
     /// the connection as well.
     pub(crate) async fn close_gracefully(&mut self) {
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the connection is closed anyway"
+        )]
         let _ = self.writer.half.shutdown().await;
         let mut rest = (&mut self.reader.half).take(MAX_FEATURES as u64);
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the connection is closed anyway"
+        )]
         let _ = timeout(
             CLOSE_TIMEOUT,
             tokio::io::copy(&mut rest, &mut tokio::io::sink()),
@@ -527,7 +535,10 @@ impl<'a> HandshakeParameters<'a> {
         let frame = reader.frame(MAX_FEATURES).await;
         if waits && matches!(frame, Err(TransportError::Undecryptable(_))) {
             writer.sealer = None;
-            // Ignore a failure to send, as the decryption error is the one to report.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the decryption error is the one to report"
+            )]
             let _ = writer.send(REFUSAL).await;
         }
         let frame = frame.map_err(differs)?;

@@ -140,7 +140,10 @@ impl Reader {
     /// Delays TCP's keepalive probes until a heartbeat of a weave peer is overdue.
     pub fn rely_on_heartbeats(&self) {
         if let Some(socket) = &self.socket {
-            // Ignore a failure: the probes then stay more frequent, which only costs some traffic.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "more frequent probes only cost some traffic"
+            )]
             let _ = socket::delay_probes(socket);
         }
     }

@@ -46,6 +46,7 @@ impl From<EstablishedConnection> for Stream {
     fn from(link: EstablishedConnection) -> Self {
         // A failure is ignored: without the option, frames just queue longer in the kernel.
         if let Some(socket) = &link.reader.socket {
+            #[expect(clippy::let_underscore_must_use, reason = "this only affects latency")]
             let _ = sockopt::set(socket, IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_UNSENT);
         }
         Self {

@@ -233,7 +233,10 @@ async fn refuse(
     why: AdmissionRefusal,
 ) {
     let proof = roster.proof_of_revocation(key).map(|proof| proof.lines);
-    // Ignore a failure to send, as the refusal is the error to report.
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "the refusal is the error to report"
+    )]
     let _ = send(
         &mut link.writer,
         &Hello::Refused(why, proof.unwrap_or_default()),

@@ -123,7 +123,10 @@ impl Redirect {
             libc::NLM_F_ACK as u16,
             &[text(nfta::TABLE, name)],
         );
-        // This fails only if the namespace is gone, so the error is ignored.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "this fails only if the namespace is gone"
+        )]
         let _ = raw_netlink::exchange(&self.0, &transaction(&[delete]), |_| {});
     }
 

@@ -53,6 +53,10 @@ impl Drop for FileLease {
     fn drop(&mut self) {
         // Release the lease explicitly. Closing the file is not enough, because a forked child
         // shares the descriptor until it calls `exec`.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the lease ends with the last descriptor anyway"
+        )]
         let _ = self.control(libc::F_SETLEASE, libc::F_UNLCK);
     }
 }

@@ -38,6 +38,10 @@ pub fn listen(path: &Path, access: SocketAccess) -> io::Result<UnixListener> {
         .and_then(|()| socket.listen(BACKLOG))
         .and_then(|()| socket.set_nonblocking(true));
     if let Err(error) = prepared {
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the first error is the one to report"
+        )]
         let _ = fs::remove_file(path);
         return Err(error);
     }

@@ -72,6 +72,10 @@ impl HelperProcess {
         let running = self.pid(run_dir);
 
         // Remove the PID file first, so that the termination is not mistaken for a crash.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "a stale PID file is recognised by the process name"
+        )]
         let _ = fs::remove_file(run_dir.join(self.pid_file));
         if let Some(pid) = running {
             self.terminate(pid);
@@ -83,7 +87,10 @@ impl HelperProcess {
         for signal in [Signal::SIGTERM, Signal::SIGKILL] {
             let until = Instant::now() + SIGNAL_TIMEOUT;
             if self.has_process_name(pid) {
-                // Ignore errors, because the process may have exited since the check.
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "the process may have exited since the check"
+                )]
                 let _ = kill(Pid::from_raw(pid), signal);
             }
 

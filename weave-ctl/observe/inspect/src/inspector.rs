@@ -396,10 +396,9 @@ impl Inspector {
             let sender = world
                 .port_of(probe.address)
                 .map_or(ProbeSender::Host(probe.address), ProbeSender::Port);
-            let _ = self
-                .0
+            self.0
                 .recorder
-                .send(RecorderQuery::Probed(sender, to, port))
+                .send_or_discard(RecorderQuery::Probed(sender, to, port))
                 .await;
         }
 

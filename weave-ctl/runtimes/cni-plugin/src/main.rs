@@ -49,7 +49,10 @@ fn main() -> ExitCode {
         Ok(None) => {
             let text = "This program is a plugin of CNI and netavark, which container runtimes run; see \
                         'weave-ctl cni --help'.";
-            // Ignore a failure to print, as there is nowhere left to report it.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "there is nowhere left to report it"
+            )]
             let _ = writeln!(io::stderr(), "{text}");
             return ExitCode::FAILURE;
         }
@@ -144,6 +147,10 @@ impl RuntimeCall {
                     // A daemon that started just now may have missed the saved file. Send the
                     // request once more, because any call makes the daemon look for saved requests.
                     if error.kind() != io::ErrorKind::WouldBlock {
+                        #[expect(
+                            clippy::let_underscore_must_use,
+                            reason = "the saved request is enough"
+                        )]
                         let _ = self.request();
                     }
                     (String::new(), ExitCode::SUCCESS)

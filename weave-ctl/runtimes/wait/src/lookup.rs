@@ -2,7 +2,7 @@
 //! which users' scripts parse.
 
 use std::ffi::{CString, OsStr};
-use std::fmt::Write as _;
+
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -91,14 +91,14 @@ fn quote(name: &[u8]) -> String {
                 '\r' => quoted.push_str("\\r"),
                 '\t' => quoted.push_str("\\t"),
                 c if c.is_ascii_control() => {
-                    let _ = write!(quoted, "\\x{:02x}", u32::from(c));
+                    quoted.push_str(&format!("\\x{:02x}", u32::from(c)));
                 }
                 c => quoted.push(c),
             }
         }
 
         for byte in chunk.invalid() {
-            let _ = write!(quoted, "\\x{byte:02x}");
+            quoted.push_str(&format!("\\x{byte:02x}"));
         }
     }
 

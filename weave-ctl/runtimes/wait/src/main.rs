@@ -105,7 +105,10 @@ fn wait(condition: &WaitCondition) -> Result<(), String> {
 }
 
 fn fail(text: &str) -> c_int {
-    // A failure to write the message cannot be reported.
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "there is nowhere left to report it"
+    )]
     let _ = writeln!(std::io::stderr(), "{text}");
     1
 }

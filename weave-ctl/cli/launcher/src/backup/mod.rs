@@ -138,7 +138,7 @@ fn read_policies(directory: &Path) -> Result<BTreeMap<String, String>, Failure> 
         // Skip files that other users can modify. The daemon ignores them, and a restore would turn
         // them into trusted files owned by root.
         if let Err(why) = weave_os::trusted_path::check_trusted(&path) {
-            note(&format!(
+            crate::note(&format!(
                 "WARNING: the backup leaves out {}: {why}",
                 path.display()
             ));

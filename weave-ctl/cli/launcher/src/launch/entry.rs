@@ -5,7 +5,7 @@
 //! is in the right cluster with the requested options. The exception is `init` in a cluster with a
 //! password, which moves it to host keys.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -116,7 +116,10 @@ fn read_for_launch(file: &Path, options: &LaunchOptions) -> Result<Password, Fai
     let trimmed = trim(&exact, file, "password")?;
 
     let saved = &options.saved_password;
-    let is_current = saved.load().is_some_and(|saved| saved.current == trimmed);
+    let is_current = saved
+        .load()
+        .map_err(fatal)?
+        .is_some_and(|saved| saved.current == trimmed);
     Ok(
         if saved.was_replaced(&exact).map_err(fatal)? && !is_current {
             exact

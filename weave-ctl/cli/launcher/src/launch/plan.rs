@@ -245,8 +245,9 @@ impl ConfiguredLaunch {
             failed_file: Some(self.layers.file.clone()),
             ..self.layers.clone()
         };
-        // Ignore a failure to save, because the error of the start itself is the one to report.
-        let _ = saved::write(&env.paths, &layers);
+        if let Err(failure) = saved::write(&env.paths, &layers) {
+            failure.print();
+        }
     }
 
     /// Drops the options of earlier launches, as Weave Net does. The `STICKY` options are kept,

@@ -15,6 +15,7 @@ use weave_client::systemctl;
 use weave_daemon::options::LaunchOptions;
 use weave_daemon::saved_password::SavedPassword;
 use weave_docker_client::tls::CERT_PATH_VARIABLE;
+use weave_os::file::IfFound as _;
 use weave_process::lock::DaemonLock;
 use weave_types::file_names;
 use weave_types::paths::absolute;
@@ -170,7 +171,9 @@ fn in_background(
         .map_err(|e| failed(&format!("create {}", paths.run_dir.display()), &e))?;
 
     // The previous log is kept, because it may explain a crash.
-    let _ = fs::rename(&log_path, log_path.with_extension("log.old"));
+    if let Err(error) = fs::rename(&log_path, log_path.with_extension("log.old")).if_found() {
+        note(&format!("WARNING: cannot keep the previous log: {error}"));
+    }
     let (stdout, stderr) = supervisor::log(&log_path)
         .map_err(|e| failed(&format!("write {}", log_path.display()), &e))?;
     command.stdout(stdout).stderr(stderr);

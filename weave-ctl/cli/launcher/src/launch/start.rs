@@ -530,7 +530,11 @@ fn run_in_foreground(
     if std::env::var_os(DETACHED).is_some() {
         // Leave the working directory, so that the daemon doesn't keep its file system from being
         // unmounted. All paths are absolute by now.
-        let _ = std::env::set_current_dir("/");
+        if let Err(error) = std::env::set_current_dir("/") {
+            note(&format!(
+                "WARNING: cannot leave the working directory: {error}"
+            ));
+        }
     }
     let result = weave_daemon::run(options);
     // The lock must last until the process ends, because a thread may still have the database or a

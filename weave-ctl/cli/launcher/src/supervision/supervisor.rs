@@ -48,7 +48,10 @@ pub(crate) fn is_running(run_dir: &Path) -> bool {
 /// daemon, if any.
 pub(crate) fn prevent_restart(run_dir: &Path) {
     if let Some(pid) = SUPERVISOR.pid(run_dir) {
-        // Ignore errors, as the supervisor may have exited in the meantime.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the supervisor may have exited meanwhile"
+        )]
         let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
     }
 }
@@ -75,6 +78,10 @@ pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
     let launched = Arc::new(AtomicBool::new(false));
     let launched_flag = launched.clone();
     std::thread::spawn(move || {
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "a failure also means that the command has gone"
+        )]
         let _ = io::stdin().read_to_end(&mut Vec::new());
         launched_flag.store(true, Ordering::Release);
     });
@@ -82,6 +89,10 @@ pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
     // Remember the working directory for the daemon, whose arguments may be relative paths. Then
     // leave it, so that the supervisor doesn't keep its file system from being unmounted.
     let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "only an unmount of that directory would notice"
+    )]
     let _ = std::env::set_current_dir("/");
     let ended = block_on(async {
         let supervised = supervise(
@@ -94,6 +105,10 @@ pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
     });
 
     if SUPERVISOR.pid(&paths.run_dir).map(i32::unsigned_abs) == Some(std::process::id()) {
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "a stale PID file is recognised by the process name"
+        )]
         let _ = fs::remove_file(paths.run_dir.join(SUPERVISOR.pid_file));
     }
     match ended? {
@@ -127,15 +142,15 @@ async fn supervise(
         let ended = match start(&program, words, directory, &paths.log()) {
             Ok((mut daemon, mut heartbeats)) => loop {
                 tokio::select! {
-                    status = daemon.wait() => break status,
-                    _ = terminated.recv() => stopping = true,
-                    () = wait_for_silence(&mut heartbeats) => {
-                        // Ignore errors, as the daemon may have exited in the meantime.
-                        let _ = daemon.start_kill();
-                        let timeout = watchdog::TIMEOUT;
-                        warn(&paths.log(), &format!("the watchdog killed the daemon, which was unresponsive for {timeout:?}"));
-                    }
-                }
+                                    status = daemon.wait() => break status,
+                                    _ = terminated.recv() => stopping = true,
+                                    () = wait_for_silence(&mut heartbeats) => {
+                                        #[expect(clippy::let_underscore_must_use, reason = "the daemon may have exited meanwhile")]
+                let _ = daemon.start_kill();
+                                        let timeout = watchdog::TIMEOUT;
+                                        warn(&paths.log(), &format!("the watchdog killed the daemon, which was unresponsive for {timeout:?}"));
+                                    }
+                                }
             },
             Err(error) => Err(error),
         };
@@ -229,7 +244,10 @@ pub(crate) fn log(path: &Path) -> io::Result<(File, File)> {
 fn warn(path: &Path, message: &str) {
     let time = log_time(SystemTime::now());
     let text = format!("WARN: {time} {message}\n");
-    // Ignore errors, because a full disk must not end the supervisor.
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "a full disk must not end the supervisor"
+    )]
     let _ = log(path).and_then(|(mut log, _)| log.write_all(text.as_bytes()));
 }
 

@@ -13,6 +13,7 @@ use weave_client::systemctl::{
     SERVICE, is_available, is_restarting, property, property_of, systemctl, systemctl_command,
 };
 use weave_docker_client::tls::CERT_PATH_VARIABLE;
+use weave_os::file::IfFound as _;
 use weave_os::file::replace_durably;
 use weave_types::paths::absolute;
 
@@ -91,12 +92,12 @@ pub(crate) fn runs(pid: i32) -> bool {
 }
 
 /// Returns whether `systemctl restart` ends the daemon with SIGUSR1, which keeps traffic flowing.
-pub(super) fn restart_keeps_traffic() -> bool {
+pub(crate) fn restart_keeps_traffic() -> bool {
     property("RestartKillSignal") == libc::SIGUSR1.to_string()
 }
 
 /// Restarts the service, and waits until the new daemon is ready.
-pub(super) fn restart() -> io::Result<()> {
+pub(crate) fn restart() -> io::Result<()> {
     systemctl_or_fail(&["restart", SERVICE])
 }
 
@@ -158,7 +159,11 @@ fn install_and_start(
     write_unit_file(&drop_in(STANDBY), &standby_options(program, paths))?;
 
     // Move an earlier daemon's log file away, or `weave logs` would show it instead of the journal.
-    let _ = fs::rename(paths.log(), paths.log().with_extension("log.old"));
+    if let Err(error) = fs::rename(paths.log(), paths.log().with_extension("log.old")).if_found() {
+        note(&format!(
+            "WARNING: cannot move the previous log away: {error}"
+        ));
+    }
 
     let restarts = verb == SystemctlVerb::Restart;
     if restarts {
@@ -294,6 +299,10 @@ fn quoted(word: &str) -> String {
 pub(crate) fn failure(lines: usize) -> (Option<u8>, String) {
     let code = property("ExecMainStatus").parse().ok();
     // Flush the journal first, as it may not have stored the daemon's last line yet.
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "the log is only shown as a hint"
+    )]
     let _ = Command::new("journalctl").arg("--sync").output();
     let journal = journal().arg(format!("--lines={lines}")).output();
     let lines = journal.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
@@ -304,7 +313,10 @@ pub(crate) fn failure(lines: usize) -> (Option<u8>, String) {
 /// disabled.
 pub(super) fn keep_standby() {
     if is_available() {
-        // Ignore errors, as the unit may be missing or masked.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the unit may be missing or masked"
+        )]
         let _ = systemctl(&["enable", SOCKET]);
     }
 }
@@ -321,7 +333,7 @@ pub(super) fn stop_standby() {
         }
     }
 
-    // Ignore errors, as the unit may be missing.
+    #[expect(clippy::let_underscore_must_use, reason = "the unit may be missing")]
     let _ = systemctl(&["disable", SOCKET]);
     remove_files(&[STANDBY, SOCKET]);
 }
@@ -350,6 +362,10 @@ fn stop_unit(unit: &str) -> io::Result<()> {
         ) {
             // Clear the state "failed", which remains if the process failed while it was being
             // stopped.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "that state only shows in systemctl"
+            )]
             let _ = systemctl(&["reset-failed", unit]);
             return Ok(());
         }
@@ -396,21 +412,29 @@ pub(super) fn stop(at_boot: AtBoot) -> bool {
 
 /// Removes the files that `launch` has written for these units.
 fn remove_files(units: &[&str]) {
-    let mut has_changed = false;
+    let mut files = Vec::new();
     for unit in units {
-        let drop_in = drop_in(unit);
-        has_changed |= fs::remove_file(&drop_in).is_ok();
-        // The directory is removed only if it is empty.
-        if let Some(directory) = drop_in.parent() {
-            let _ = fs::remove_dir(directory);
-        }
-        if is_generated(unit) {
-            has_changed |= fs::remove_file(Path::new(UNIT_DIR).join(unit)).is_ok();
-        }
+        files.push(drop_in(unit));
+        files.extend(is_generated(unit).then(|| Path::new(UNIT_DIR).join(unit)));
+    }
+    files.retain(|file| file.try_exists().unwrap_or(true));
+    if files.is_empty() {
+        return;
     }
 
-    if has_changed {
-        let _ = systemctl(&["daemon-reload"]);
+    let mut removed = Ok(());
+    for file in &files {
+        removed = removed.and(weave_os::file::remove(file));
+    }
+    for unit in units {
+        if let Some(directory) = drop_in(unit).parent() {
+            removed = removed.and(weave_os::file::remove_dir_if_empty(directory));
+        }
+    }
+    if let Err(error) = removed.and(systemctl_or_fail(&["daemon-reload"])) {
+        note(&format!(
+            "WARNING: systemd may keep weave's settings: {error}"
+        ));
     }
 }
 

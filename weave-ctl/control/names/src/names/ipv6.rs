@@ -69,7 +69,10 @@ impl Names {
         });
 
         for addr in ipv4_only {
-            // If the table is full, the next call tries again.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "if the table is full, the next call tries again"
+            )]
             let _ = self.insert(out, "", addr, IPV4_ONLY_NAME);
         }
     }

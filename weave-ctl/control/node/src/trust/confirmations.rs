@@ -81,7 +81,10 @@ impl HostTrust {
         let mut unconfirmed = Vec::new();
         for (key, host) in ours.roster.hosts() {
             if host.is_member() && *key != ours.key.public() && !confirmed.contains(key) {
-                // Ignore a missing route. The next call asks that host again.
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "the next call asks that host again"
+                )]
                 let _ = out.unicast(host.name, question.clone().into());
                 unconfirmed.push(host.nickname.clone());
             }
@@ -111,6 +114,10 @@ impl HostTrust {
                         SignaturePurpose::Confirmation,
                         &ConfirmationMessage::Confirm { revocation },
                     );
+                    #[expect(
+                        clippy::let_underscore_must_use,
+                        reason = "without an answer, the host asks again"
+                    )]
                     let _ = out.unicast(sender.name, answer.into());
                 }
             }

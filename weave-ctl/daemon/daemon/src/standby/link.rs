@@ -120,6 +120,10 @@ impl StandbyLink {
     async fn send_and_wait(&self, event: impl FnOnce(oneshot::Sender<()>) -> MirrorEvent) {
         let (done, acted) = oneshot::channel();
         self.events.send_or_discard(event(done));
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "a hanging standby process must not delay the daemon"
+        )]
         let _ = tokio::time::timeout(WAIT_TIMEOUT, acted).await;
     }
 }
@@ -223,7 +227,10 @@ impl SocketMirror {
             // Don't try to upgrade again. systemd may be configured with a different executable,
             // and would just restart that one.
             connection.is_outdated = false;
-            // Ignore an error here, because the next update will run into it again.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the next update runs into the same error"
+            )]
             let _ = connection.update(is_serving, has_heartbeat);
         }
     }
@@ -318,10 +325,15 @@ impl SocketMirror {
 
     fn exit(self, expects_restart: bool) {
         if let Some(mut connection) = self.connection {
-            let _ = connection.send_changes(self.serving_since.is_some());
-            let _ = connection
+            if let Err(error) = connection.send_changes(self.serving_since.is_some()) {
+                tracing::warn!(%error, "cannot hand the sockets to the standby process");
+            }
+            if let Err(error) = connection
                 .channel
-                .send(&StandbyRequest::ExpectRestart(expects_restart), None);
+                .send(&StandbyRequest::ExpectRestart(expects_restart), None)
+            {
+                tracing::warn!(%error, "cannot tell the standby process that the daemon ends");
+            }
             connection.channel.close();
         }
     }

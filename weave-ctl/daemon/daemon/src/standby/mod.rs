@@ -75,7 +75,9 @@ pub fn expect_no_daemon(paths: &Paths) {
         channel = start(paths);
     }
     if let Ok(channel) = channel {
-        let _ = channel.send(&StandbyRequest::ExpectRestart(false), None);
+        if let Err(error) = channel.send(&StandbyRequest::ExpectRestart(false), None) {
+            tracing::warn!(%error, "cannot tell the standby process that no daemon is coming");
+        }
         channel.close();
     }
 }

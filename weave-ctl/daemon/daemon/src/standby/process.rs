@@ -88,7 +88,9 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
     let handle = runtime.handle().clone();
     std::thread::Builder::new().spawn(move || watcher.watch_dns_clients(&handle))?;
 
-    let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
+        tracing::warn!(%error, "cannot notify systemd");
+    }
     runtime.block_on(async {
         // Exit if the socket file is removed or replaced. No daemon could find this process any
         // more, and it would block that daemon's ports.
@@ -135,13 +137,19 @@ impl StandbyProcess {
         }
 
         let start = Instant::now();
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the time limit is the next tick"
+        )]
         let _ = tokio::time::timeout(IDLE_TICK, self.is_needed.notified()).await;
         let silent_since = start.max(self.holder.lock().last_heartbeat);
         silent_since.elapsed().min(IDLE_TICK)
     }
 
     fn tick(&self, elapsed: Duration) {
-        let _ = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]);
+        if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]) {
+            tracing::warn!(%error, "cannot notify systemd");
+        }
         let mut holder = self.holder.lock();
         holder.advance(elapsed);
         self.exit_if_finished(&mut holder);
@@ -159,8 +167,12 @@ impl StandbyProcess {
             holder.close_all();
         }
 
-        let _ = std::fs::remove_file(self.paths.run_dir.join(STANDBY.pid_file));
-        let _ = std::fs::remove_file(channel::path(&self.paths.run_dir));
+        if let Err(error) = weave_os::file::remove(&self.paths.run_dir.join(STANDBY.pid_file)) {
+            tracing::warn!(%error, "a stale file remains");
+        }
+        if let Err(error) = weave_os::file::remove(&channel::path(&self.paths.run_dir)) {
+            tracing::warn!(%error, "a stale file remains");
+        }
         std::process::exit(0)
     }
 

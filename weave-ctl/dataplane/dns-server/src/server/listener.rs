@@ -169,6 +169,10 @@ impl Listener {
     pub(super) async fn stop(mut self) {
         self.halt();
         for task in &mut self.tasks {
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the task was aborted just now"
+            )]
             let _ = task.await;
         }
     }
@@ -176,6 +180,10 @@ impl Listener {
     fn halt(&mut self) {
         if let Some(thread) = self.thread.take() {
             drop(thread.stop);
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "a panic has been printed already"
+            )]
             let _ = thread.handle.join();
         }
         self.tasks.iter().for_each(JoinHandle::abort);

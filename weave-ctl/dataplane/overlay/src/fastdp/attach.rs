@@ -408,7 +408,9 @@ pub fn remove_filter(interface: &str) {
 pub(crate) fn remove_stale_pins(bpf_dir: &Path, alive: impl Fn(u32) -> bool) {
     for pin in stale_pins(bpf_dir, alive) {
         tracing::debug!(pin = %pin.display(), "removing the BPF link of a deleted interface");
-        let _ = fs::remove_file(pin);
+        if let Err(error) = weave_os::file::remove(&pin) {
+            tracing::warn!(%error, "a stale file remains");
+        }
     }
 }
 

@@ -25,6 +25,7 @@ use weave_common::{
     VxlanSender,
 };
 use weave_embedded::{BPF_OBJECT, DEBUG_BPF_OBJECT, EmbeddedFile};
+use weave_os::file::IfFound as _;
 
 use super::attach::Hook;
 use super::datapath::is_local;
@@ -370,7 +371,12 @@ pub(crate) fn load_policy(bpf_dir: &Path, host_nat: HostNat) -> Result<Ebpf, Loa
     // Always create a new `SOURCES` map, because the old one may have another layout. The previous
     // daemon's filters keep using the old one until they are replaced.
     let sources = pin_path(bpf_dir, pins::SOURCES);
-    let _ = fs::remove_file(&sources);
+    fs::remove_file(&sources)
+        .if_found()
+        .map_err(|error| LoadError::Pins {
+            path: sources.clone(),
+            error,
+        })?;
     loader.map_pin_path("SOURCES", sources);
 
     load_hooks(loader, bpf_dir, &BPF_OBJECT, host_nat, &policy::HOOKS)
@@ -422,6 +428,10 @@ fn load_in_parallel(ebpf: &mut Ebpf, hooks: &[Hook]) {
             if let Program::SchedClassifier(program) = program
                 && hooks.iter().any(|hook| hook.program() == name)
             {
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "without a thread, the program is loaded when it is needed"
+                )]
                 let _ =
                     std::thread::Builder::new().spawn_scoped(scope, move || drop(program.load()));
             }

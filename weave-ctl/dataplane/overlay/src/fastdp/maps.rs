@@ -397,8 +397,8 @@ impl FastPathMaps {
     /// deleted, so that an address stays allowed while its prefix is split into smaller ones.
     pub(super) fn sync_allowed(&mut self, wanted: Prefixes) -> Result<(), MapsError> {
         self.change(|maps| {
-            // If the map is full, the deletions make room, and `replace` writes the rest.
-            let _ = wanted
+            #[expect(clippy::let_underscore_must_use, reason = "if the map is full, the deletions make room, and `replace` writes the rest")]
+let _ = wanted
                 .iter()
                 .try_for_each(|(key, entry)| maps.allowed.set(*key, Some(*entry)));
             maps.allowed.replace(wanted, |_| true)

@@ -99,7 +99,10 @@ impl HeartbeatSender {
 pub(crate) fn packet_socket() -> io::Result<Socket> {
     // Protocol 0: the socket receives nothing.
     let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None)?;
-    // A failure is harmless: with a smaller buffer, only some frames of a burst are lost.
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "a smaller buffer only loses some frames of a burst"
+    )]
     let _ = setsockopt(&socket, SndBufForce, &SEND_BUFFER);
     Ok(socket)
 }

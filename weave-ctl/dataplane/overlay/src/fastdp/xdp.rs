@@ -154,7 +154,9 @@ pub(crate) fn attach(
 
     let pin = link_pin(bpf_dir, name, ifindex);
     if replace(program, &pin).is_err() {
-        let _ = fs::remove_file(&pin);
+        if let Err(error) = weave_os::file::remove(&pin) {
+            tracing::warn!(%error, "a stale file remains");
+        }
         if let Err(error) = create(program, &pin, ifindex, mode) {
             return XdpStatus::off(format!(
                 "cannot attach in {name} mode to {interface}: {error:#}"

@@ -272,6 +272,10 @@ impl SleeveEngine {
         self.from_streams = Mutex::default();
         self.held_sender = Mutex::default();
         for thread in self.threads.drain(..) {
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "a panic has been printed already"
+            )]
             let _ = thread.join();
         }
     }
@@ -302,6 +306,7 @@ impl SleeveEngine {
     /// Registers a callback that sees each received datagram before sleeve does. It returns true if
     /// it has consumed the datagram, and must not block. Only the first call has an effect.
     pub fn divert(&self, divert: impl Fn(SocketAddr, &[u8]) -> bool + Send + Sync + 'static) {
+        #[expect(clippy::let_underscore_must_use, reason = "the first callback stays")]
         let _ = self.context.divert.set(Box::new(divert));
     }
 
@@ -309,6 +314,7 @@ impl SleeveEngine {
     /// on demand ([`SleeveTables::on_demand`]). It must not block. Only the first call has an
     /// effect.
     pub fn on_demand(&self, report: impl Fn(PeerName) + Send + Sync + 'static) {
+        #[expect(clippy::let_underscore_must_use, reason = "the first callback stays")]
         let _ = self.context.on_demand.set(Box::new(report));
     }
 
@@ -318,7 +324,10 @@ impl SleeveEngine {
         let sockets = Arc::downgrade(&self.context.sockets);
         move |datagram: &[u8], to: SocketAddr, ttl: Option<u8>| {
             if let Some(sockets) = sockets.upgrade() {
-                // An error counts as ordinary packet loss.
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "this is ordinary packet loss"
+                )]
                 let _ = sockets.fragmenting.send_with_ttl(datagram, to, None, ttl);
             }
         }

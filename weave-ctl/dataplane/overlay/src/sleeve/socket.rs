@@ -226,6 +226,10 @@ impl FamilySocket {
 
         // `UdpSocketState::new` changes the DF and timestamp options, so set them afterwards.
         sockopt::set_df(&socket, address.ip(), df == Df::Set)?;
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "timestamps only cost some time"
+        )]
         let _ = set(&socket, libc::SOL_SOCKET, libc::SO_TIMESTAMPNS, 0);
 
         for (forced, plain) in [

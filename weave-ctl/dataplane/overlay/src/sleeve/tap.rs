@@ -11,6 +11,7 @@ use std::path::Path;
 
 use libc::{__c_anonymous_ifr_ifru as Argument, c_int, c_short};
 use nix::sys::stat::{Mode, SFlag, mknod};
+use weave_os::file::IfFound as _;
 
 /// Device through which queues are opened.
 const DEVICE: &str = "/dev/net/tun";
@@ -35,7 +36,15 @@ impl Tap {
         if !Path::new(DEVICE).exists() {
             // The device node is often missing in a container that may use the device, so try to
             // create it. If that fails, `open_queue` reports the error.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "`open_queue` reports a missing device"
+            )]
             let _ = fs::create_dir_all("/dev/net");
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "`open_queue` reports a missing device"
+            )]
             let _ = mknod(
                 DEVICE,
                 SFlag::S_IFCHR,
@@ -50,7 +59,11 @@ impl Tap {
 
         // Mode 1 gives the TAP no link-local address, so the kernel sends no IPv6 announcements
         // through it. The file does not exist if the kernel has no IPv6.
-        let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{name}/addr_gen_mode"), "1");
+        if let Err(error) =
+            fs::write(format!("/proc/sys/net/ipv6/conf/{name}/addr_gen_mode"), "1").if_found()
+        {
+            tracing::warn!(%error, "cannot keep IPv6 off the TAP device");
+        }
         let socket = UnixDatagram::unbound()?;
         configure(&socket, libc::SIOCSIFMTU, name, Argument { ifru_mtu: MTU })?;
         configure(&socket, libc::SIOCSIFFLAGS, name, flags(UP))?;

@@ -171,7 +171,10 @@ impl Endpoint {
             return;
         };
         if let Some(queue) = self.streams.lock().get(&(from, id)) {
-            // If the queue is full, the datagram is dropped like any lost packet.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "a full queue is ordinary packet loss"
+            )]
             let _ = queue.try_send(body);
             return;
         }
@@ -210,6 +213,10 @@ impl Endpoint {
         };
 
         let (sender, queue) = mpsc::channel(MAX_QUEUED);
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the queue is new, so it has room"
+        )]
         let _ = sender.try_send(first);
         self.streams.lock().insert((route.remote, route.id), sender);
         let registration = StreamRegistration(route);

@@ -69,6 +69,7 @@ impl UdpStream {
         let reported = Arc::clone(&error);
         tokio::spawn(async move {
             if let Err(error) = task.run(queue, &mut far_end).await {
+                #[expect(clippy::let_underscore_must_use, reason = "the first error stays")]
                 let _ = reported.set(error.kind());
             }
         });

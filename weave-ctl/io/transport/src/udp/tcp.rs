@@ -33,7 +33,10 @@ impl Tcp {
     /// Returns the accepting end.
     pub(super) fn listen() -> Self {
         let mut tcp = Self::new();
-        // This cannot fail: smoltcp only refuses an open socket or port 0.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "smoltcp refuses only an open socket, or port 0"
+        )]
         let _ = tcp.socket().listen(PORT);
         tcp
     }
@@ -42,7 +45,10 @@ impl Tcp {
     pub(super) fn connect() -> Self {
         let mut tcp = Self::new();
         let socket = tcp.sockets.get_mut::<Socket<'_>>(tcp.handle);
-        // This cannot fail: smoltcp only refuses an open socket or an unspecified address.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "smoltcp refuses only an open socket, or an unspecified address"
+        )]
         let _ = socket.connect(tcp.interface.context(), (REMOTE, PORT), (LOCAL, PORT));
         tcp
     }

@@ -82,8 +82,9 @@ pub async fn set(nl: &Netlink, port: &Link, limits: BandwidthLimits) -> Result<(
     // after the qdiscs and filters exist, and remove it before they are deleted.
     if limits.is_set() {
         if let Err(error) = install(nl, port, limits).await {
-            // Try to restore the previous limits, but report the original error even if that fails.
-            let _ = install(nl, port, port.bandwidth()).await;
+            if let Err(error) = install(nl, port, port.bandwidth()).await {
+                tracing::warn!(%error, "cannot restore the previous bandwidth limits");
+            }
             return Err(error);
         }
         nl.add_names(&action, port.index, alt_name(port, limits))

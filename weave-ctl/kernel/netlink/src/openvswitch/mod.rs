@@ -399,8 +399,10 @@ impl UpcallSocket {
     /// If a generic netlink socket cannot be opened.
     pub fn open() -> io::Result<Self> {
         let socket = GenlSocket::open()?;
-        // Forcing the buffer size is not permitted in a user namespace. Ignore the error, and keep
-        // the default size there.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "a user namespace does not permit it, and the default size will do"
+        )]
         let _ = sockopt::set(&socket.as_fd(), SOL_SOCKET, SO_RCVBUFFORCE, UPCALL_QUEUE);
         Ok(Self(socket))
     }

@@ -61,8 +61,10 @@ impl Kubectl {
             .map_err(cannot_run)?;
 
         if let Some(mut stdin) = child.stdin.take() {
-            // Ignore write errors. If kubectl has exited early, its own error message is reported
-            // below.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "if kubectl has exited early, its own message is reported below"
+            )]
             let _ = stdin.write_all(input.as_bytes());
         }
         let output = child.wait_with_output().map_err(cannot_run)?;
