@@ -139,8 +139,8 @@ const OF_CONTAINERS: &[AdviceCase] = &[
         finding: "container-unplugged",
         fault: &[(1, "weave stop; ip link set $(ip -brief link show master weave | grep -o '^vethwepl[^@]*') nomaster")],
         host: 1,
-        steps: &[step(1, "ip link")],
-        afterwards: &[(1, "weave launch --resume; docker rm -f lost")],
+        steps: &[step(1, "weave launch")],
+        afterwards: &[(1, "docker rm -f lost")],
     },
     AdviceCase {
         finding: "container-not-attached",

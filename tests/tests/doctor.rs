@@ -263,13 +263,14 @@ fn fix_repairs_a_bridge_port_and_removes_a_useless_target() {
         let port =
             port.with_context(|| format!("the container has no port on the bridge: {links}"))?;
 
-        // A running daemon would repair this itself.
+        // Without the daemon, nobody can tell whether the port has its rules.
         host.kill_daemon()?;
         host.exec(&["ip", "link", "set", port, "nomaster"])?.ok()?;
         wait_finding(host, "container-unplugged")?;
         let output = host.weave(&["doctor", "--fix"])?;
-        let done = format!("done: put {port} into the bridge again\n");
-        ensure!(output.stdout.contains(&done), "{output}");
+        ensure!(output.stdout.contains("weave launch --resume"), "{output}");
+        ensure!(!host.sh("ip link show master weave")?.contains(port));
+
         host.launch(&["--resume"])?;
         container.wait_ping(other)?;
 

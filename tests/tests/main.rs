@@ -71,6 +71,7 @@ mod plugin;
 mod plugin_v2;
 mod policy;
 mod port_protection;
+mod ports;
 mod projects;
 mod proxy;
 mod proxy_commands;

@@ -17,3 +17,14 @@ fn containers_are_safe_from_their_first_packet_until_their_removal() {
         }
     }
 }
+
+#[test]
+fn no_port_opens_without_its_rules_wherever_the_daemon_crashes() {
+    for seed in 0..10 {
+        for step in 0..400 {
+            if let Err(error) = containers::run_with_crash(seed, step) {
+                panic!("seed {seed}, crash at step {step}: {error:#}");
+            }
+        }
+    }
+}

@@ -5,6 +5,7 @@ use weave_containers::{
     AddressRequest, CallId, DockerNetworkId, EndpointId, JoiningContainer, StartOutcome,
     StartRefusal, StartStep, StartingContainer, TrackerEvent,
 };
+use weave_ports::{Occupant, PortId};
 use weave_types::address::Cidr;
 
 use super::Host;
@@ -32,7 +33,11 @@ impl Host {
         let run = container.run.as_mut().unwrap();
         run.call = Some(call);
         run.needs_protection = is_restricted && container.has_other_network;
-        run.port = Some(Port::new(endpoint.clone(), PortPlace::Promised));
+        run.port = Some(Port::new(
+            PortId(run.pid),
+            endpoint.clone(),
+            PortPlace::Promised,
+        ));
 
         let request = AddressRequest {
             endpoint,
@@ -114,7 +119,10 @@ impl Host {
                 return None;
             }
             StartStep::FindOwner => return self.find_owner(index),
-            StartStep::Adopt { .. } => self.adopt(index),
+            StartStep::Adopt { .. } => {
+                let is_open = self.adopt(index)?;
+                return Some(self.start_outcome(index, step, is_open));
+            }
             _ => {}
         }
 
@@ -141,18 +149,18 @@ impl Host {
         }))
     }
 
-    /// Moves a container's veth to the weave bridge, with its labels.
-    pub(super) fn adopt(&mut self, index: usize) {
-        let port = self.containers[index]
-            .run
-            .as_mut()
-            .unwrap()
-            .port
-            .as_mut()
-            .unwrap();
-        port.place = PortPlace::WeaveBridge;
-        port.is_labelled = true;
+    /// Moves a container's veth to the weave bridge, and has it opened. Returns whether that has
+    /// succeeded; `None` while the step has to wait.
+    pub(super) fn adopt(&mut self, index: usize) -> Option<bool> {
+        let port = self.containers[index].port_mut()?;
 
-        self.await_description(index);
+        if !port.is_on_weave() {
+            port.place = PortPlace::WeaveBridge;
+            port.is_unfinished = true;
+            port.has_saved_labels = true;
+            self.await_description(index);
+        }
+
+        self.admit(index, Occupant::Described)
     }
 }

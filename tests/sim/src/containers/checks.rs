@@ -18,9 +18,17 @@ const QUERY: WantedName<'static> = WantedName {
 };
 
 impl Host {
-    /// Checks each container that can send packets. Runs after every happening.
+    /// Checks each open port, and each container that can send packets. Runs after every happening.
     pub(super) fn check_always(&self) -> Result<()> {
         for container in &self.containers {
+            if let Some(port) = container.port().filter(|port| port.is_up) {
+                ensure!(
+                    port.has_source_check && (port.has_filter || !self.has_rules()),
+                    "the port of {} is up without its rules",
+                    container.id
+                );
+            }
+
             if let Some(run) = container.live_run()
                 && let Some(port) = &run.port
             {
@@ -40,7 +48,7 @@ impl Host {
         port: &Port,
     ) -> Result<()> {
         ensure!(
-            port.is_labelled || !port.is_on_weave() || !container.is_sandbox,
+            port.is_labelled || !port.is_up || !container.is_sandbox,
             "a sandbox runs without its rules"
         );
 
@@ -61,7 +69,7 @@ impl Host {
             "a restricted or unknown container has an open interface"
         );
 
-        let is_port_closed = port.is_on_weave() && !port.is_labelled && self.has_rules();
+        let is_port_closed = port.is_up && !port.is_labelled && self.has_rules();
         ensure!(
             run.is_disturbed || !is_port_closed,
             "the rules of other containers have closed its port"
@@ -165,6 +173,12 @@ impl Host {
                 Attachment::Plugin | Attachment::Bridge => {
                     let outcome = self.resolve(container, run).map(|(outcome, _)| outcome);
 
+                    ensure!(
+                        container
+                            .port()
+                            .is_some_and(|port| port.is_up && !port.is_unfinished),
+                        "the port of {id} is not open"
+                    );
                     ensure!(
                         container.port().is_some_and(|port| port.has_name),
                         "{id} has no name"

@@ -15,9 +15,11 @@ use weave_containers::{
 use weave_names::containers;
 use weave_names::entry::{EntryTags, NameScope};
 use weave_names::zone::{self, Zone};
+use weave_ports::{AttemptId, Occupant, PortId, StepResult};
 use weave_types::Now;
 
-use super::engine::{Attachment, EngineGeneration, POLL, Port, RunPhase};
+use super::engine::{Attachment, Container, EngineGeneration, POLL, Port, RunPhase};
+use super::ports::{Admissions, PortChange};
 use super::{Host, ScheduledEvent};
 
 /// Time limit of a request to the engine's API.
@@ -26,6 +28,7 @@ const API_TIMEOUT: Duration = Duration::from_secs(30);
 /// State that a crash destroys.
 pub(super) struct Daemon {
     pub(super) tracker: ContainerTracker,
+    pub(super) admissions: Admissions,
     pub(super) zone: Zone,
     is_connected: bool,
     /// Time at which the latest event arrives. Later ones cannot overtake it.
@@ -53,11 +56,25 @@ pub(super) struct PendingStep {
 }
 
 #[derive(Clone)]
-enum StepWork {
+pub(super) enum StepWork {
     Start(EndpointId, StartStep),
     Update(ContainerId, UpdateStep),
     List,
     Scan(Vec<ContainerId>),
+    /// Answers Docker's call `CreateEndpoint` for the container with this index.
+    CreatePort(usize),
+    /// Asks for a port that the previous daemon has left unfinished.
+    RecoverPort(PortId),
+    Port(AttemptId, PortId, PortChange),
+}
+
+/// Result of a step, with the part of the daemon or the engine that waits for it.
+enum StepEnd {
+    Tracker(TrackerEvent),
+    PortOwner(AttemptId, StepResult),
+    /// Whether the endpoint of the container with this index has been created.
+    Engine(usize, bool),
+    Nobody,
 }
 
 fn failed_update(kind: FailureKind) -> UpdateOutcome {
@@ -71,7 +88,7 @@ pub(super) fn directory_of(id: &ContainerId) -> Option<PathBuf> {
 }
 
 impl Host {
-    fn daemon(&mut self) -> &mut Daemon {
+    pub(super) fn daemon(&mut self) -> &mut Daemon {
         self.daemon.as_mut().expect("only a running daemon acts")
     }
 
@@ -86,6 +103,7 @@ impl Host {
 
         self.daemon = Some(Daemon {
             tracker: ContainerTracker::new(self.now, config, self.disk.clone()),
+            admissions: Admissions::default(),
             zone,
             is_connected: false,
             last_delivery: self.now,
@@ -104,15 +122,25 @@ impl Host {
         }
         self.publish_names();
         self.connect();
+
+        self.recover_ports();
+        let delay = self.delay();
+        self.schedule(delay, ScheduledEvent::Review(self.daemon_number));
     }
 
-    /// Ends the daemon. The kernel keeps its filters, the disk its records, and the standby process
-    /// its DNS sockets.
+    /// Ends the daemon. The kernel keeps its filters, and the standby process its DNS sockets. The
+    /// disk may lose the labels of the ports.
     fn crash(&mut self) {
         self.log(format_args!("the daemon crashes"));
         self.daemon = None;
         self.daemon_number += 1;
         self.steps.clear();
+
+        if self.rng.random_bool(0.5) {
+            for port in self.containers.iter_mut().filter_map(Container::port_mut) {
+                port.has_saved_labels = false;
+            }
+        }
 
         for index in 0..self.containers.len() {
             self.containers[index].proxy_call = None;
@@ -122,7 +150,9 @@ impl Host {
 
             run.is_disturbed |= run.phase != RunPhase::Running;
             match (run.call, run.phase) {
-                (Some(_), RunPhase::Join | RunPhase::RequestAddress) => self.end_run(index),
+                (Some(_), RunPhase::CreateEndpoint | RunPhase::Join | RunPhase::RequestAddress) => {
+                    self.end_run(index)
+                }
                 // Docker ignores the failure of any other call.
                 (Some(_), _) => self.next_phase(index),
                 (None, _) => {}
@@ -346,7 +376,7 @@ impl Host {
         }
     }
 
-    fn begin(&mut self, work: StepWork) {
+    pub(super) fn begin(&mut self, work: StepWork) {
         let number = self.number();
         self.steps.insert(
             number,
@@ -378,13 +408,20 @@ impl Host {
         }
 
         let has_timed_out = self.now > step.began + API_TIMEOUT;
-        let event = self.attempt(step.work.clone(), has_timed_out);
+        self.running_step = number;
+        let end = self.attempt(step.work.clone(), has_timed_out);
 
-        match event {
+        match end {
             _ if crashes => self.crash(),
-            Some(event) => {
+            Some(end) => {
                 self.steps_until_crash = self.steps_until_crash.map(|steps| steps - 1);
-                self.tell(event);
+                match end {
+                    StepEnd::Tracker(event) => self.tell(event),
+                    StepEnd::PortOwner(attempt, result) => self.on_port_changed(attempt, result),
+                    StepEnd::Engine(index, true) => self.next_phase(index),
+                    StepEnd::Engine(index, false) => self.end_run(index),
+                    StepEnd::Nobody => {}
+                }
             }
             None => {
                 let pause = if self.is_api_silent() {
@@ -399,23 +436,56 @@ impl Host {
     }
 
     /// Returns the result of a step; `None` if it has to wait.
-    fn attempt(&mut self, work: StepWork, has_timed_out: bool) -> Option<TrackerEvent> {
-        match work {
+    fn attempt(&mut self, work: StepWork, has_timed_out: bool) -> Option<StepEnd> {
+        let event = match work {
             StepWork::Start(endpoint, step) => {
                 let outcome = self.start_step(&endpoint, &step)?;
-                Some(TrackerEvent::StartStepFinished { endpoint, outcome })
+                TrackerEvent::StartStepFinished { endpoint, outcome }
             }
             StepWork::Update(container, step) => {
                 let timed_out = has_timed_out.then(|| failed_update(FailureKind::EngineSilent));
                 let outcome = self.update_step(&container, &step).or(timed_out)?;
-                Some(TrackerEvent::UpdateStepFinished { container, outcome })
+                TrackerEvent::UpdateStepFinished { container, outcome }
             }
             StepWork::List if self.is_api_silent() => {
-                has_timed_out.then_some(TrackerEvent::Listed(None))
+                has_timed_out.then_some(TrackerEvent::Listed(None))?
             }
-            StepWork::List => Some(TrackerEvent::Listed(Some(self.list()))),
-            StepWork::Scan(ids) => Some(TrackerEvent::FilesScanned(self.scan(ids))),
+            StepWork::List => TrackerEvent::Listed(Some(self.list())),
+            StepWork::Scan(ids) => TrackerEvent::FilesScanned(self.scan(ids)),
+
+            StepWork::CreatePort(index) => {
+                let is_open = self.admit(index, Occupant::Expected)?;
+                return Some(StepEnd::Engine(index, is_open));
+            }
+            StepWork::RecoverPort(port) => return self.recover_port(port),
+            StepWork::Port(attempt, port, change) => {
+                let result = self.change_port(attempt, port, change);
+                return Some(StepEnd::PortOwner(attempt, result));
+            }
+        };
+
+        Some(StepEnd::Tracker(event))
+    }
+
+    fn recover_port(&mut self, port: PortId) -> Option<StepEnd> {
+        if let Some(index) = self.index_behind(port) {
+            let occupant = if self.containers[index].port()?.has_saved_labels {
+                Occupant::Described
+            } else {
+                Occupant::Unknown
+            };
+            self.admit(index, occupant)?;
         }
+
+        Some(StepEnd::Nobody)
+    }
+
+    /// Returns whether the running step fails before it has any effect.
+    fn fails_at_once(&mut self) -> bool {
+        let step = self.running_step;
+
+        !self.daemon().admissions.is_awaited_by(step)
+            && self.rng.random_bool(self.faults.failed_step)
     }
 
     fn scan(&mut self, ids: Vec<ContainerId>) -> Vec<ContainerId> {
@@ -451,8 +521,7 @@ impl Host {
             .expect("a start has outlived its endpoint");
 
         // Releasing the lease cannot fail.
-        let fails =
-            *step != StartStep::ResumeEngine && self.rng.random_bool(self.faults.failed_step);
+        let fails = *step != StartStep::ResumeEngine && self.fails_at_once();
         let needs_api = matches!(
             step,
             StartStep::ListStopped
@@ -465,7 +534,6 @@ impl Host {
             return failure;
         }
 
-        let has_rules = self.has_rules();
         let has_sandbox = self
             .containers
             .iter()
@@ -489,18 +557,7 @@ impl Host {
                 }));
             }
             StartStep::ListStopped => return Some(StartOutcome::StoppedSandboxes(has_sandbox)),
-            StartStep::Label { .. } => {
-                port.is_labelled = true;
-                run.needs_protection =
-                    container.is_sandbox || (container.is_selected && self.has_policy);
-
-                let restriction = if run.needs_protection {
-                    Restriction::Restricted
-                } else {
-                    Restriction::Open
-                };
-                return Some(StartOutcome::Labelled(restriction));
-            }
+            StartStep::Label { .. } => return self.label(index, step),
             StartStep::Guard if !run.has_namespace => return failure,
             StartStep::Guard => run.has_guard = true,
             StartStep::DelayEngine => drop(daemon.leases.insert(endpoint.clone())),
@@ -514,13 +571,45 @@ impl Host {
             }
             StartStep::WaitForInterfaces if !port.has_arrived => return None,
             StartStep::FilterPendingInterfaces | StartStep::AdmitOtherInterfaces => {
-                run.is_other_filtered |= has_rules && run.has_other_interface;
+                let is_open = self.admit(index, Occupant::Unknown)?;
+                return Some(self.start_outcome(index, step, is_open));
             }
             StartStep::ServeDns => run.has_dns_redirect |= run.has_namespace,
             _ => return self.bridge_step(index, step),
         }
 
         Some(StartOutcome::Done)
+    }
+
+    fn label(&mut self, index: usize, step: &StartStep) -> Option<StartOutcome> {
+        if !self.admit(index, Occupant::Described)? {
+            return Some(self.start_outcome(index, step, false));
+        }
+
+        let container = &mut self.containers[index];
+        let is_restricted = container.is_sandbox || (container.is_selected && self.has_policy);
+        container.run.as_mut()?.needs_protection = is_restricted;
+
+        Some(StartOutcome::Labelled(if is_restricted {
+            Restriction::Restricted
+        } else {
+            Restriction::Open
+        }))
+    }
+
+    /// Returns the outcome of a step that has asked for a port.
+    pub(super) fn start_outcome(
+        &mut self,
+        index: usize,
+        step: &StartStep,
+        is_open: bool,
+    ) -> StartOutcome {
+        if is_open {
+            return StartOutcome::Done;
+        }
+
+        self.note_failure(index, step);
+        StartOutcome::Failed("injected".to_owned())
     }
 
     fn note_failure(&mut self, index: usize, step: &StartStep) {
@@ -549,7 +638,7 @@ impl Host {
                 | UpdateStep::DescribeDnsClient
         );
 
-        if can_fail && self.rng.random_bool(self.faults.failed_step) {
+        if can_fail && self.fails_at_once() {
             let kind = if *step == UpdateStep::Attach {
                 FailureKind::Stranded
             } else {
@@ -566,8 +655,8 @@ impl Host {
             UpdateStep::EndRun => self.set_dns_client(id, false),
             UpdateStep::DescribeDnsClient => self.set_dns_client(id, true),
             _ => match self.inspected_run(id) {
-                Some(index) => self.change_run(index, step),
-                None => return Some(failed_update(FailureKind::Other)),
+                Some(index) if self.change_run(index, step)? => {}
+                _ => return Some(failed_update(FailureKind::Other)),
             },
         }
 
@@ -666,7 +755,8 @@ impl Host {
         include(&mut daemon.dns_clients, id.clone(), is_known);
     }
 
-    fn change_run(&mut self, index: usize, step: &UpdateStep) {
+    /// Returns whether a step has succeeded; `None` if it has to wait.
+    fn change_run(&mut self, index: usize, step: &UpdateStep) -> Option<bool> {
         let container = &mut self.containers[index];
         let is_on_weave = container.port().is_some_and(Port::is_on_weave);
         let run = container.run.as_mut().unwrap();
@@ -682,19 +772,30 @@ impl Host {
                 run.has_dns_redirect = true;
                 daemon.identified_servers.insert(run.pid);
             }
-            UpdateStep::DescribeEndpoint(endpoint) => {
-                let port = run.port.as_mut().unwrap();
-                port.is_labelled = true;
-                port.is_described = true;
-                port.has_name = true;
-
-                daemon.zone.containers.mark_described(endpoint.as_str());
-                self.publish_names();
-            }
-            UpdateStep::Adopt(_) => self.adopt(index),
+            UpdateStep::DescribeEndpoint(endpoint) => return self.describe(index, endpoint),
+            UpdateStep::Adopt(_) => return self.adopt(index),
             UpdateStep::Kill { .. } => self.kill(index),
             _ => {}
         }
+
+        Some(true)
+    }
+
+    fn describe(&mut self, index: usize, endpoint: &EndpointId) -> Option<bool> {
+        if !self.admit(index, Occupant::Described)? {
+            return Some(false);
+        }
+
+        let port = self.containers[index].port_mut()?;
+        port.has_saved_labels = true;
+        port.is_described = true;
+        port.has_name = true;
+
+        let clients = &mut self.daemon().zone.containers;
+        clients.mark_described(endpoint.as_str());
+        self.publish_names();
+
+        Some(true)
     }
 }
 

@@ -14,7 +14,9 @@ use weave_containers::{
     CallId, ContainerChange, ContainerId, ContainerList, DockerNetworkId, EndpointId, JoinRequest,
     SandboxObstacle, TrackerEvent,
 };
+use weave_ports::PortId;
 
+use super::daemon::StepWork;
 use super::{Host, ScheduledEvent};
 
 /// Interval at which something that has to wait is looked at again.
@@ -182,8 +184,18 @@ pub(super) enum PortPlace {
 /// Host end of an interface on a network of weave.
 pub(super) struct Port {
     pub(super) endpoint: EndpointId,
+    pub(super) id: PortId,
     pub(super) place: PortPlace,
+    /// Whether it is up in the weave bridge.
+    pub(super) is_up: bool,
+    pub(super) is_unfinished: bool,
+    pub(super) has_source_check: bool,
+    /// Whether it has the filter of network policy.
+    pub(super) has_filter: bool,
+    /// Whether the rules in the kernel follow its container's labels.
     pub(super) is_labelled: bool,
+    /// Whether the disk has a record with those labels.
+    pub(super) has_saved_labels: bool,
     pub(super) is_hidden: bool,
     pub(super) has_arrived: bool,
     /// Whether its record names the container.
@@ -193,10 +205,16 @@ pub(super) struct Port {
 }
 
 impl Port {
-    pub(super) fn new(endpoint: EndpointId, place: PortPlace) -> Self {
+    pub(super) fn new(id: PortId, endpoint: EndpointId, place: PortPlace) -> Self {
         Self {
             endpoint,
+            id,
             place,
+            is_up: false,
+            is_unfinished: place == PortPlace::WeaveBridge,
+            has_source_check: false,
+            has_filter: false,
+            has_saved_labels: false,
             is_labelled: false,
             is_hidden: false,
             has_arrived: false,
@@ -241,6 +259,10 @@ impl Container {
 
     pub(super) fn port(&self) -> Option<&Port> {
         self.run.as_ref()?.port.as_ref()
+    }
+
+    pub(super) fn port_mut(&mut self) -> Option<&mut Port> {
+        self.run.as_mut()?.port.as_mut()
     }
 
     pub(super) fn is_labelled(&self) -> bool {
@@ -310,7 +332,15 @@ impl Host {
             2..5 => self.remove(index),
             5..11 => self.reconnect(index),
             11..20 => self.kill(index),
+            20..22 => self.take_port_down(index),
             _ => self.start(index),
+        }
+    }
+
+    /// Plays another program on the host.
+    fn take_port_down(&mut self, index: usize) {
+        if let Some(port) = self.containers[index].port_mut() {
+            port.is_up = false;
         }
     }
 
@@ -449,7 +479,7 @@ impl Host {
             }
             RunPhase::RequestAddress => return self.call_request_address(index),
             RunPhase::CreateVeth => run.port.as_mut().unwrap().place = PortPlace::DockerBridge,
-            RunPhase::CreateEndpoint => self.create_endpoint(index),
+            RunPhase::CreateEndpoint => return self.create_endpoint(index),
             RunPhase::Join => return self.call_join(index),
             RunPhase::CreateOtherInterface => run.has_other_interface = true,
             RunPhase::AskForInfo if is_daemon_up => return self.call_info(index),
@@ -486,12 +516,15 @@ impl Host {
     }
 
     fn create_endpoint(&mut self, index: usize) {
+        let call = CallId(self.number());
         let run = self.containers[index].run.as_mut().unwrap();
+        run.call = Some(call);
 
-        let endpoint = EndpointId::new(format!("e{}", run.pid));
-        run.port = Some(Port::new(endpoint, PortPlace::WeaveBridge));
+        let (id, endpoint) = (PortId(run.pid), EndpointId::new(format!("e{}", run.pid)));
+        run.port = Some(Port::new(id, endpoint, PortPlace::WeaveBridge));
 
         self.await_description(index);
+        self.begin(StepWork::CreatePort(index));
     }
 
     fn call_join(&mut self, index: usize) {

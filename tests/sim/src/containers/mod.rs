@@ -1,22 +1,25 @@
-//! Simulation of one host's containers around the real [`ContainerTracker`] and the real DNS
-//! [`Zone`].
+//! Simulation of one host's containers around the real [`ContainerTracker`], the real
+//! [`PortOwner`] and the real DNS [`Zone`].
 //!
 //! `engine` plays Docker, with the start sequence of either generation. `daemon` executes the
-//! tracker's actions against a model of the kernel, with `bridge` for named networks. `checks` has
+//! tracker's actions against a model of the kernel, with `bridge` for named networks, and `ports`
+//! those of the owner of the ports. `checks` has
 //! what must hold after every happening, after the faults have ended, and after the removal of all
 //! containers.
 //!
 //! A run has a phase of random commands and faults: lost and late events, a silent API, failed and
-//! slow steps, restarts of the engine, the host's first policy, and a crash of the daemon at a
-//! random step.
+//! slow steps, restarts of the engine, the host's first policy, ports that another program takes
+//! down, and a crash of the daemon at some step, which may lose the ports' records.
 //!
 //! [`ContainerTracker`]: weave_containers::ContainerTracker
+//! [`PortOwner`]: weave_ports::PortOwner
 //! [`Zone`]: weave_names::zone::Zone
 
 mod bridge;
 mod checks;
 mod daemon;
 mod engine;
+mod ports;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -48,6 +51,8 @@ enum ScheduledEvent {
     EngineReady,
     /// The daemon with this number tries to connect to the engine.
     Connect(u32),
+    /// The daemon with this number looks at all ports.
+    Review(u32),
     /// An event reaches the daemon with this number.
     Deliver(u32, TrackerEvent),
     /// The step with this number ends, unless it has to wait.
@@ -88,6 +93,8 @@ struct Host {
     /// Number of steps after which the daemon crashes.
     steps_until_crash: Option<u32>,
     steps: BTreeMap<u64, PendingStep>,
+    /// Number of the step that is being executed.
+    running_step: u64,
     disk: BTreeMap<ContainerId, SavedContainer>,
 }
 
@@ -97,7 +104,21 @@ struct Host {
 /// # Errors
 /// The first violation of an invariant.
 pub fn run(seed: u64, is_verbose: bool) -> Result<()> {
-    let mut host = Host::new(seed, is_verbose);
+    simulate(Host::new(seed, is_verbose))
+}
+
+/// Like [`run`], but the daemon crashes at the step with this number.
+///
+/// # Errors
+/// The first violation of an invariant.
+pub fn run_with_crash(seed: u64, step: u32) -> Result<()> {
+    let mut host = Host::new(seed, false);
+    host.steps_until_crash = Some(step);
+
+    simulate(host)
+}
+
+fn simulate(mut host: Host) -> Result<()> {
     host.run_for(STORM)?;
 
     host.faults = Faults::default();
@@ -143,8 +164,9 @@ impl Host {
             has_policy: false,
             daemon: None,
             daemon_number: 0,
-            steps_until_crash: rng.random_bool(0.7).then(|| rng.random_range(0..150)),
+            steps_until_crash: rng.random_bool(0.7).then(|| rng.random_range(0..600)),
             steps: BTreeMap::new(),
+            running_step: 0,
             disk: BTreeMap::new(),
             rng,
         };
@@ -224,13 +246,23 @@ impl Host {
             ScheduledEvent::Progress(index) => self.progress(index),
             ScheduledEvent::EngineReady => self.finish_engine_start(),
             ScheduledEvent::Connect(daemon) if daemon == self.daemon_number => self.connect(),
+            ScheduledEvent::Review(daemon) if daemon == self.daemon_number => self.review_ports(),
             ScheduledEvent::Deliver(daemon, event) if daemon == self.daemon_number => {
                 self.tell(event)
             }
             ScheduledEvent::Execute(number) => self.execute(number),
             ScheduledEvent::StartDaemon => self.start_daemon(),
-            ScheduledEvent::FirstPolicy => self.has_policy = true,
-            ScheduledEvent::Command | ScheduledEvent::Connect(_) | ScheduledEvent::Deliver(..) => {}
+            ScheduledEvent::FirstPolicy if self.daemon.is_none() => {
+                self.schedule(Duration::from_secs(1), ScheduledEvent::FirstPolicy)
+            }
+            ScheduledEvent::FirstPolicy => {
+                self.has_policy = true;
+                self.attach_filters();
+            }
+            ScheduledEvent::Command
+            | ScheduledEvent::Connect(_)
+            | ScheduledEvent::Review(_)
+            | ScheduledEvent::Deliver(..) => {}
         }
     }
 

@@ -129,7 +129,7 @@ impl World<Daemon> {
                 };
                 NodeRequest::Policy(PolicyRequest::Admit(
                     ifindex,
-                    Labelling::Known(Endpoint::of_container(workload)),
+                    Some(Labelling::Known(Endpoint::of_container(workload))),
                 ))
             }
         };

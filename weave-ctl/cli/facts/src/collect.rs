@@ -402,7 +402,7 @@ async fn cut_off(record: Record) -> Result<Option<CutOff>, NetError> {
     let Some(namespace) = &record.container.namespace else {
         return Ok(None);
     };
-    let Some(ns) = namespace.open().await else {
+    let Some(ns) = namespace.open().await? else {
         return Ok(None);
     };
     let routes = routes::list(&ns, None).await?;
@@ -453,7 +453,7 @@ async fn failed_attempts(records: &[Record]) -> Vec<FailedAttempt> {
 }
 
 async fn silent_neighbours(record: &Record) -> Option<Vec<SilentNeighbour>> {
-    let ns = record.container.namespace.as_ref()?.open().await?;
+    let ns = record.container.namespace.as_ref()?.open().await.ok()??;
 
     neighbours::silent(&Netlink::open(&ns).await.ok()?)
         .await

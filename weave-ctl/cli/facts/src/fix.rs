@@ -4,9 +4,7 @@ use std::path::Path;
 
 use weave_api_types::v1::addresses::AdoptRing;
 use weave_doctor::Fix;
-use weave_host_net::bridge;
-use weave_host_net::bridge::HOST_END;
-use weave_netlink::{NetError, Netlink};
+use weave_endpoints::reconnect::ReconnectPort;
 
 use crate::{Env, Failure};
 
@@ -27,7 +25,7 @@ pub async fn apply(fix: &Fix, env: &Env) -> String {
         ),
         Fix::Replug { port } => (
             format!("put {port} into the bridge again"),
-            replug(port, &env.bridge).await.map_err(Failure::from),
+            reconnect(env, port).await,
         ),
         Fix::Remove { path } => (
             format!("remove {path}"),
@@ -59,18 +57,8 @@ async fn post(env: &Env, path: &str, peer: &str) -> Result<String, Failure> {
     }
 }
 
-/// Removes an interface from the bridge and adds it again, which makes the daemon attach its BPF
-/// program.
-async fn replug(port: &str, bridge: &str) -> Result<String, NetError> {
-    let nl = Netlink::current().await?;
-    let link = nl.link(port).await?;
-    let bridge = nl.link(bridge).await?;
-
-    // Preserve the port's hairpin mode. If the interface is not on any bridge, enable hairpin mode
-    // when it leads to a container.
-    let hairpin = link
-        .port
-        .map_or(port.starts_with(HOST_END), |port| port.hairpin);
-    bridge::reset_container_port(&nl, &link, &bridge, hairpin).await?;
-    Ok(String::new())
+async fn reconnect(env: &Env, port: &str) -> Result<String, Failure> {
+    let port = port.to_owned();
+    let reconnected = env.client().send(&ReconnectPort { port }).await?;
+    Ok(reconnected.notes.join("; "))
 }

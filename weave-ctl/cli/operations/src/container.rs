@@ -163,7 +163,7 @@ pub(super) async fn find(
             return Ok(ResolvedContainer::of_docker(found, text));
         }
         if let Some(namespace) = known.namespace
-            && namespace.open().await.is_some()
+            && namespace.open().await?.is_some()
             && let Some(running) =
                 ResolvedContainer::by_path(&format!("netns:{}", namespace.path), text)
         {

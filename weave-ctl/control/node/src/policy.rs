@@ -503,14 +503,12 @@ impl Policy {
                 return Ok(Some(Reply::Warnings(Vec::new())));
             }
             PolicyRequest::EnforceAgain => self.revision += 1,
-            PolicyRequest::Admit(ifindex, labelling) => {
+            PolicyRequest::Admit(ifindex, Some(labelling)) => {
                 self.label(context, ifindex, labelling);
                 self.find_pods(context);
                 subject = WaitSubject::Port(ifindex);
             }
-            PolicyRequest::AdmitSecondary(ifindex) => {
-                subject = WaitSubject::SecondaryPorts(ifindex)
-            }
+            PolicyRequest::Admit(ifindex, None) => subject = WaitSubject::LocalPort(ifindex),
             PolicyRequest::TakeForHost(_) if !self.has_policies() => {
                 return Ok(Some(Reply::Warnings(Vec::new())));
             }

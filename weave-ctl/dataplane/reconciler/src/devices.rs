@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use weave_container_net::ps;
 use weave_host_net::bridge::{self, BridgeConfig};
+use weave_host_net::marks::DeviceMark;
 use weave_host_net::ovs_devices::DATAPATH;
 use weave_host_net::{bridge_check, pair};
 use weave_netlink::link::Link;
 use weave_netlink::{NetError, Netlink};
 use weave_types::Now;
 
-use crate::handle::SharedHost;
 use crate::overlays::Overlays;
+use crate::shared::SharedHost;
 use crate::{Config, Repairs};
 
 /// Interval at which the bridge's kernel settings are written again. The kernel does not report
@@ -49,6 +50,18 @@ pub(crate) struct BridgeState {
     /// Whether the kernel has netkit; `None` until probed.
     has_netkit: Option<bool>,
     settings_due: Now,
+}
+
+/// Records on the bridge whether this host encrypts its traffic. A later launch that finds none of
+/// weave's files learns from this mark whether the host had a password.
+pub(crate) async fn mark_encryption(
+    nl: &Netlink,
+    bridge: &Link,
+    config: &Config,
+) -> Result<(), NetError> {
+    DeviceMark::Encrypted
+        .set(nl, bridge, config.is_encrypted)
+        .await
 }
 
 impl BridgeState {
@@ -111,6 +124,9 @@ impl BridgeState {
 
         let bridge = found.ok_or(NetError::NoBridge(config.name))?;
         self.bridge = Some(bridge.index);
+
+        // A new bridge has no marks.
+        mark_encryption(nl, &bridge, &host.config).await?;
         Ok(bridge)
     }
 

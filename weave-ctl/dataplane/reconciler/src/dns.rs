@@ -15,7 +15,7 @@ use weave_node::NodeInput;
 use weave_types::address::IpNetwork;
 
 use crate::Config;
-use crate::handle::SharedHost;
+use crate::shared::SharedHost;
 
 /// Tells the server where containers can reach it, and which subnets they are in.
 pub(crate) async fn update_addresses(server: &DnsServerHandle, config: &Config, nl: &Netlink) {

@@ -7,11 +7,9 @@
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use anyhow::Context as _;
 use aya::maps::{MapData, RingBuf};
-use parking_lot::Mutex;
 use tokio::io::unix::AsyncFd;
 use tokio::task::JoinSet;
 use weave_common::Heartbeat;
@@ -25,7 +23,6 @@ use weave_overlay::fastdp::sender::HeartbeatSender;
 use weave_overlay::traffic::bpf::BpfMeter;
 use weave_overlay::traffic::{TrafficMeter, TrafficSampler, Wakeups};
 use weave_paths::esp::TunnelEvent;
-use weave_paths::forwarding::ForwardingTables;
 use weave_paths::{
     KernelCommand, PathCommand, PathInput, SendError, SessionId, SleeveCommand, TrafficSource,
 };
@@ -36,18 +33,15 @@ use weave_types::allowed::AllowedAddresses;
 use weave_types::connection::ConnectionError;
 use weave_types::name::ShortId;
 
-use crate::handle::SharedHost;
+use crate::commands::{NewTables, WorkerCommand, WorkerQueue};
 use crate::overlays::{Overlays, SharedSleeve};
+use crate::shared::SharedHost;
 use crate::streams::Streams;
-use crate::worker::WorkerCommand;
 
 /// Length of the worker's queue at which commands that open new paths or tunnels are refused.
 const MAX_BACKLOG: usize = 16_384;
 /// Maximum number of heartbeats that are read at once.
 const BATCH: usize = 256;
-
-/// Forwarding tables that the worker has not taken yet. Newer ones replace them.
-pub(crate) type NewTables = Arc<Mutex<Option<ForwardingTables>>>;
 
 /// BPF ring buffer with heartbeats and traffic notifications, pollable like a socket.
 struct EventRing(RingBuf<MapData>);
@@ -70,6 +64,7 @@ impl AsRawFd for EventRing {
 /// Carries out the node's commands for the host, or passes them to the task that may wait for them.
 pub struct PathDriver {
     host: Arc<SharedHost>,
+    worker: WorkerQueue,
     sender: HeartbeatSender,
     /// Whether BPF programs forward frames, and not Open vSwitch.
     is_bpf: bool,
@@ -140,7 +135,11 @@ fn refusal(command: &KernelCommand) -> Option<NodeInput> {
 }
 
 impl PathDriver {
-    pub(crate) fn new(host: Arc<SharedHost>, overlays: &Overlays) -> anyhow::Result<Self> {
+    pub(crate) fn new(
+        host: Arc<SharedHost>,
+        worker: WorkerQueue,
+        overlays: &Overlays,
+    ) -> anyhow::Result<Self> {
         let fast_path = fast_path_meter(&host, overlays)?;
         let wakeups = fast_path.as_ref().map(|meter| meter.wakeups());
         let sleeve = overlays.engine().map(|engine| engine.meter());
@@ -163,6 +162,7 @@ impl PathDriver {
             streams: Streams::default(),
             tables: NewTables::default(),
             host,
+            worker,
         })
     }
 
@@ -239,18 +239,18 @@ impl PathDriver {
                 match waiting.take() {
                     Some(earlier) => drop(tables.renumbered.splice(..0, earlier.renumbered)),
                     None => self
-                        .host
+                        .worker
                         .send(WorkerCommand::Tables(Arc::clone(&self.tables))),
                 }
                 *waiting = Some(tables);
             }
             PathCommand::Kernel(command) => {
-                if self.host.backlog.load(Ordering::Relaxed) >= MAX_BACKLOG
+                if self.worker.backlog() >= MAX_BACKLOG
                     && let Some(refusal) = refusal(&command)
                 {
                     return Some(refusal);
                 }
-                self.host.send(WorkerCommand::Kernel(Box::new(command)));
+                self.worker.send(WorkerCommand::Kernel(Box::new(command)));
             }
         }
 
@@ -330,7 +330,7 @@ impl PathDriver {
 
     /// Asks the worker to write the rules of network policy.
     pub fn enforce(&self, output: PolicyOutput) {
-        self.host.send(WorkerCommand::Policy(output));
+        self.worker.send(WorkerCommand::Policy(output));
     }
 
     /// Sets the parts of the address range that this host owns.
@@ -342,7 +342,7 @@ impl PathDriver {
 
     /// Sets the addresses that this host and its containers may use.
     pub fn set_address_use(&self, allowed: AddressUse) {
-        self.host.send(WorkerCommand::AddressUse(allowed));
+        self.worker.send(WorkerCommand::AddressUse(allowed));
     }
 
     /// Sets the addresses that each host may use; `None` without host keys.
@@ -351,7 +351,7 @@ impl PathDriver {
             sleeve.engine().set_allowed(allowed.clone());
         }
         self.host.allowed.send_replace(allowed);
-        self.host.send(WorkerCommand::Allowed);
+        self.worker.send(WorkerCommand::Allowed);
     }
 
     /// Sets the addresses of the peers that the operator has configured.

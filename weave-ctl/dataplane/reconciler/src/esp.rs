@@ -21,8 +21,9 @@ use weave_paths::esp::{Encapsulation, EspTunnel, KeyParameters, MIN_SPI, TunnelE
 use weave_paths::{NewPath, PathInput, SessionId, weave_net};
 use weave_types::Now;
 
-use crate::handle::SharedHost;
-use crate::overlays::{Overlays, one_line};
+use crate::failures::one_line;
+use crate::overlays::Overlays;
+use crate::shared::SharedHost;
 use crate::tunnels::table::{TunnelOwner, selector_of};
 use crate::tunnels::{NewTunnel, TunnelFailure, TunnelMode, Tunnels};
 use crate::{Config, Repairs};
@@ -452,7 +453,7 @@ impl EspManager {
 
         let result = async {
             if let Some(renamed) = found.filter(|link| link.name != device::NAME) {
-                nl.rename(renamed, device::NAME).await?;
+                weave_host_net::bridge::rename(nl, renamed, device::NAME).await?;
             }
             connect_device(nl, datapath).await
         };

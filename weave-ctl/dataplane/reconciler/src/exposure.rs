@@ -28,34 +28,10 @@ use weave_store::Store;
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
-use crate::handle::SharedHost;
 use crate::{Config, Repairs, TrafficRules};
 
 /// Delay before a retry, if the rules for changed named networks could not be installed or saved.
 const RETRY: Duration = Duration::from_secs(5);
-
-/// Updates the firewall rules whenever the named networks change. Starts only once the node has
-/// loaded all networks.
-pub(crate) async fn follow_networks(host: Arc<SharedHost>) {
-    let mut changes = host.node.network_changes();
-    changes.mark_changed();
-    if host.node.started().await.is_err() {
-        return;
-    }
-
-    let mut is_pending = false;
-    while changes.changed().await.is_ok() {
-        is_pending |= host.exposure.update_named().await;
-        is_pending |= host.exposure.follow_host_keys();
-        if is_pending && let Err(error) = host.exposure.apply_and_save().await {
-            tracing::warn!(%error, "cannot update the firewall rules between this host and named networks");
-            tokio::time::sleep(RETRY).await;
-            changes.mark_changed();
-        } else {
-            is_pending = false;
-        }
-    }
-}
 
 /// Reason for installing a list of exposed addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,7 +84,8 @@ struct BarrierSupport {
 }
 
 /// Records whether a part of the barrier could be installed. A failure is ignored if that part has
-/// never worked on this kernel, in which case the host relies on the nftables rules alone.
+/// never worked on this kernel, in which case the host relies on the nftables rules alone. A lack of
+/// descriptors or memory says nothing about the kernel.
 fn tolerate_unsupported(
     has_worked: &mut Option<bool>,
     result: Result<(), NetError>,
@@ -116,6 +93,7 @@ fn tolerate_unsupported(
     match (result, *has_worked) {
         (Ok(()), _) => *has_worked = Some(true),
         (Err(error), Some(true)) => return Err(error),
+        (Err(error), None) if error.is_exhausted() => return Err(error),
         (Err(_), Some(false)) => {}
         (Err(error), None) => {
             tracing::warn!(%error, "a flush of the firewall would open this host to the weave network");
@@ -127,6 +105,29 @@ fn tolerate_unsupported(
 }
 
 impl Exposure {
+    /// Updates the firewall rules whenever the named networks change. Starts only once the node has
+    /// loaded all networks.
+    pub(crate) async fn follow_networks(&self) {
+        let mut changes = self.node.network_changes();
+        changes.mark_changed();
+        if self.node.started().await.is_err() {
+            return;
+        }
+
+        let mut is_pending = false;
+        while changes.changed().await.is_ok() {
+            is_pending |= self.update_named().await;
+            is_pending |= self.follow_host_keys();
+            if is_pending && let Err(error) = self.apply_and_save().await {
+                tracing::warn!(%error, "cannot update the firewall rules between this host and named networks");
+                tokio::time::sleep(RETRY).await;
+                changes.mark_changed();
+            } else {
+                is_pending = false;
+            }
+        }
+    }
+
     /// Restores the saved addresses and their rules. Fails only if the devices cannot be listed;
     /// other errors are logged.
     pub(crate) async fn restore(
@@ -418,8 +419,11 @@ impl Exposure {
         let Ok(bridge) = nl.link(name).await else {
             return;
         };
-        let Ok(present) = expose::addresses(nl, &bridge).await else {
-            return;
+        let present = match expose::addresses(nl, &bridge).await {
+            Ok(present) => present,
+            Err(error) => {
+                return repairs.add("exposed", format!("the addresses of {name}"), Err(error));
+            }
         };
 
         for cidr in self.wanted_addresses(&list).await {
@@ -446,7 +450,7 @@ impl Exposure {
     async fn repair_barrier(&self, list: &[ExposedAddress], repairs: &mut Repairs) {
         let name = &self.bridges.weave;
         let is_supported = self.support.lock().await.filter == Some(true);
-        if is_supported && matches!(barrier::exists(&self.nl, name).await, Ok(false)) {
+        if is_supported && !matches!(barrier::exists(&self.nl, name).await, Ok(true)) {
             // The bridge has probably been recreated, and so has also lost the nftables chain that
             // was bound to it. Mark the rules as failed, so that they are installed again.
             self.has_failed
@@ -589,9 +593,15 @@ impl Exposure {
 
         self.save(&new).await?;
         if let Err(error) = self.install(cidrs, &new, InstallStep::Apply).await {
-            // Roll back. If that fails too, the caller still gets the original error.
-            let _ = self.install(cidrs, &list, InstallStep::Undo).await;
-            let _ = self.save(&list).await;
+            // Roll back. If that fails too, the caller still gets the original error. The repair of
+            // the firewall installs the rules again, and the node retries the disk.
+            if let Err(error) = self.install(cidrs, &list, InstallStep::Undo).await {
+                tracing::warn!(%error, "cannot undo a change of the exposed addresses");
+                self.has_failed.store(true, Ordering::Relaxed);
+            }
+            if let Err(error) = self.save(&list).await {
+                tracing::warn!(%error, "the earlier exposed addresses are not saved yet");
+            }
             return Err(RequestError::internal(error));
         }
 

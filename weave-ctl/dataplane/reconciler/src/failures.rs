@@ -56,6 +56,29 @@ impl HostFailures {
     }
 }
 
+/// Formats an error with its causes on one line. Further lines, such as the verifier's log, go to
+/// the debug log.
+pub(crate) fn one_line(error: &anyhow::Error) -> String {
+    let mut causes = error.chain().map(ToString::to_string).peekable();
+    let mut distinct = Vec::new();
+
+    while let Some(cause) = causes.next() {
+        // Skip an error whose text ends with that of its cause, so that nothing is printed twice.
+        if !causes.peek().is_some_and(|next| cause.ends_with(next)) {
+            distinct.push(cause);
+        }
+    }
+
+    let text = distinct.join(": ");
+    let mut lines = text.lines();
+    let first = lines.next().unwrap_or_default().to_owned();
+    if lines.next().is_some() {
+        tracing::debug!(error = %text, "full text of a shortened error");
+    }
+
+    first
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

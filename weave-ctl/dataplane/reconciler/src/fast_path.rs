@@ -26,8 +26,8 @@ use weave_overlay::ovs::OpenVswitch;
 use weave_paths::PathInput;
 use weave_types::name::ShortId;
 
-use super::overlays::one_line;
 use crate::Config;
+use crate::failures::one_line;
 
 /// Back end of the fast path, or the reason why this host has none.
 pub(crate) type FastPath = Result<ActiveBackend, String>;

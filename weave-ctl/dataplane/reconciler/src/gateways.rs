@@ -20,8 +20,8 @@ use weave_overlay::fastdp::networks::{gateway_mac, id};
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::network::{NetworkEntry, NetworkStanding, Networks};
 
-use crate::handle::SharedHost;
 use crate::overlays::Overlays;
+use crate::shared::SharedHost;
 
 /// Gateways of this host.
 #[derive(Default)]

@@ -1,33 +1,30 @@
 //! Handle through which other tasks use the host.
 //!
-//! Most methods of `HostHandle` queue a command for the worker and wait for its answer. The handle
-//! also contains the state that all tasks of the host share.
+//! Most methods of `HostHandle` queue a command for the worker and wait for its answer.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::watch;
 use weave_api_types::Report;
+use weave_container_net::gwbridge::Confinement;
 use weave_firewall::expose::Forwarding;
 use weave_firewall::gateway::Use;
 use weave_firewall::refused;
-use weave_host_net::{ipv6, overlap};
-use weave_netlink::Netlink;
+use weave_host_net::marks::DeviceMark;
+use weave_host_net::weave_link::WeaveLink as _;
+use weave_host_net::{bridge, ipv6, overlap};
 use weave_netlink::link::Link;
+use weave_netlink::{Netlink, Netns};
 use weave_node::{NodeReport, ReportDetail, RequestError};
-use weave_node_handle::NodeHandle;
 use weave_process::time_limit;
 use weave_types::address::{Cidr, IpNetwork};
-use weave_types::allowed::AllowedAddresses;
 
-use crate::exposure::Exposure;
-use crate::firewall::Firewall;
-use crate::host_resolver::{self, HostResolver};
-use crate::multicast::MulticastListeners;
+use crate::admission::request::{Admission, AdmissionError, AdmissionResult};
+use crate::commands::{WorkerCommand, WorkerQueue};
 use crate::policy::KernelPolicy;
-use crate::worker::WorkerCommand;
-use crate::{Config, PendingInterface, RepairLog, TrafficRules};
+use crate::shared::SharedHost;
+use crate::{Config, RepairLog, TrafficRules};
 
 /// Time for which a report waits for each of the host's tasks. After that, the task's part is left
 /// out.
@@ -36,96 +33,53 @@ const REPORT_LIMIT: Duration = Duration::from_secs(10);
 /// Handle of the reconciler, whose tasks keep this host's devices and rules in order. Cheap to
 /// clone.
 #[derive(Clone)]
-pub struct HostHandle(pub(crate) Arc<SharedHost>);
-
-/// State shared by all tasks of the host. Each field is constant or guards its own state.
-pub(crate) struct SharedHost {
-    pub(crate) config: Config,
-    /// Whether BPF programs check the frames at the ports of containers.
-    pub(crate) has_port_programs: bool,
-    pub(crate) nl: Netlink,
-    pub(crate) node: NodeHandle,
-    pub(crate) repairs: RepairLog,
-    pub(crate) firewall: Firewall,
-    pub(crate) exposure: Exposure,
-    pub(crate) resolver: HostResolver,
-    pub(crate) policy: KernelPolicy,
-    /// Multicast groups for the worker to write.
-    pub(crate) listeners: watch::Sender<MulticastListeners>,
-    /// Addresses that each host may use; `None` without host keys.
-    pub(crate) allowed: watch::Sender<Option<Arc<AllowedAddresses>>>,
-    /// Tells the task for multicast that an interface has changed.
-    pub(crate) links_changed: Notify,
-    pub(crate) commands: mpsc::UnboundedSender<WorkerCommand>,
-    /// Number of commands that the worker has not taken yet.
-    pub(crate) backlog: AtomicUsize,
+pub struct HostHandle {
+    pub(crate) host: Arc<SharedHost>,
+    pub(crate) worker: WorkerQueue,
 }
-
-impl SharedHost {
-    /// Queues a command for the worker. Does nothing after it has ended.
-    pub(crate) fn send(&self, command: WorkerCommand) {
-        self.backlog.fetch_add(1, Ordering::Relaxed);
-        let _ = self.commands.send(command);
-    }
-
-    pub(crate) async fn ask<T>(
-        &self,
-        command: impl FnOnce(oneshot::Sender<T>) -> WorkerCommand,
-    ) -> Result<T, RequestError> {
-        let (answer, result) = oneshot::channel();
-        self.send(command(answer));
-        result.await.map_err(|_| RequestError::Stopping)
-    }
-}
-
-/// Keeps a container's port down while its policy rules are being installed. As long as this value
-/// exists, no repair brings the port up.
-pub struct PortDownGuard(
-    #[expect(dead_code, reason = "the worker has a weak reference")] pub(crate) Arc<()>,
-);
 
 impl HostHandle {
     /// Returns the settings in effect. The IPv6 range is left out if the host cannot use it.
     #[must_use]
     pub fn config(&self) -> &Config {
-        &self.0.config
+        &self.host.config
     }
 
     /// Returns whether the host can translate a container's MAC address at its port, even if there
     /// are no named networks.
     #[must_use]
     pub fn can_substitute_macs(&self) -> bool {
-        self.0.has_port_programs
+        self.host.has_port_programs
     }
 
     /// Returns a netlink socket in the host's network namespace.
     #[must_use]
     pub fn netlink(&self) -> &Netlink {
-        &self.0.nl
+        &self.host.nl
     }
 
     /// Returns the record of automatic repairs.
     #[must_use]
     pub fn repairs(&self) -> &RepairLog {
-        &self.0.repairs
+        &self.host.repairs
     }
 
     /// Returns the rules that let container traffic pass the host's firewall.
     #[must_use]
     pub fn traffic_rules(&self) -> &TrafficRules {
-        &self.0.firewall.traffic_rules
+        &self.host.firewall.traffic_rules
     }
 
     /// Returns a receiver that is notified when another program may have changed the firewall.
     #[must_use]
     pub fn firewall_changes(&self) -> watch::Receiver<()> {
-        self.0.firewall.changes()
+        self.host.firewall.changes()
     }
 
     /// Returns the handle of the network policy that the kernel enforces.
     #[must_use]
     pub fn policy(&self) -> &KernelPolicy {
-        &self.0.policy
+        &self.host.policy
     }
 
     /// Waits until the host has handled all changes of interfaces and addresses that were made
@@ -134,7 +88,7 @@ impl HostHandle {
     /// # Errors
     /// Fails if the daemon stops.
     pub async fn settle(&self) -> Result<(), RequestError> {
-        self.0.ask(WorkerCommand::Settle).await
+        self.worker.ask(WorkerCommand::Settle).await
     }
 
     /// Checks that containers of this host can be on a named network.
@@ -142,7 +96,7 @@ impl HostHandle {
     /// # Errors
     /// Fails if the host has no BPF, or the daemon stops.
     pub async fn check_isolation(&self) -> Result<(), RequestError> {
-        let checked = self.0.ask(WorkerCommand::CheckIsolation).await?;
+        let checked = self.worker.ask(WorkerCommand::CheckIsolation).await?;
 
         checked.map_err(|why| {
             RequestError::BadRequest(format!(
@@ -156,38 +110,46 @@ impl HostHandle {
     /// # Errors
     /// Fails if the kernel refuses, or the daemon stops.
     pub async fn give_up_lease(&self) -> Result<(), RequestError> {
-        let done = self.0.ask(WorkerCommand::GiveUpLease).await?;
+        let done = self.worker.ask(WorkerCommand::GiveUpLease).await?;
         done.map_err(|error| RequestError::Internal(format!("{error:#}")))
     }
 
-    /// Applies source validation and the isolation of networks to the port of a container, as its
-    /// alias describes it, and tells the node of the port.
+    /// Enforces all rules of a container's port, and then opens it. Returns warnings.
     ///
     /// # Errors
-    /// Fails if this host cannot isolate the port's networks, or if the daemon stops.
-    pub async fn admit(&self, port: Link) -> Result<PortDownGuard, RequestError> {
-        let ifindex = port.index;
-        let primary = port.clone();
+    /// Fails if a rule cannot be enforced, the port is gone, or the daemon stops. A port that was
+    /// down then stays down.
+    pub async fn admit(&self, admission: Admission) -> AdmissionResult {
+        self.worker
+            .ask(|answer| WorkerCommand::Admit(Box::new(admission), answer))
+            .await?
+    }
 
-        let hold = self
-            .0
-            .ask(|answer| WorkerCommand::Admit(Box::new(port), answer))
-            .await?;
-        let hold = hold.map_err(|error| {
-            RequestError::Internal(format!(
-                "cannot check the container's source addresses: {error}"
-            ))
-        })?;
+    /// Confines a container on `docker_gwbridge`.
+    ///
+    /// # Errors
+    /// Fails if the port is gone, the kernel has no `cls_bpf`, or the daemon stops. If the kernel
+    /// refuses the filters, the port is down until a later call succeeds.
+    pub async fn confine(&self, confinement: Confinement) -> Result<(), AdmissionError> {
+        let confined = self
+            .worker
+            .ask(|answer| WorkerCommand::Confine(Box::new(confinement), answer));
+        confined.await?.map(drop)
+    }
 
-        self.0.node.started().await?;
-        let isolated = self
-            .0
-            .ask(|answer| WorkerCommand::Isolate(ifindex, answer))
-            .await?;
-        isolated.map_err(|error| RequestError::BadRequest(format!("{error:#}")))?;
+    /// Repairs the host now instead of at its next check, and waits until the port with this name
+    /// is open. Returns warnings.
+    ///
+    /// # Errors
+    /// Same as [`Self::admit`]. Also fails if the interface is not a container's port.
+    pub async fn reconnect(&self, port: &str) -> AdmissionResult {
+        if !bridge::is_port(port) {
+            return Err(RequestError::bad(format!("{port:?} is not a container's port")).into());
+        }
 
-        self.adopt_secondary_ports(primary, Vec::new()).await?;
-        Ok(hold)
+        self.worker.ask(WorkerCommand::Reconcile).await?;
+        let port = self.netlink().link(port).await?;
+        self.admit(Admission::of(port.index)).await
     }
 
     /// Makes Docker's bridge with this address the gateway of its named network, and blocks traffic
@@ -196,35 +158,38 @@ impl HostHandle {
     /// # Errors
     /// Fails if there is no such bridge, the kernel or the firewall refuses, or the daemon stops.
     pub async fn open_gateway(&self, gateway: Cidr) -> Result<Link, RequestError> {
-        self.0.node.started().await?;
+        self.host.node.started().await?;
 
         let opened = self
-            .0
+            .worker
             .ask(|answer| WorkerCommand::OpenGateway(gateway, answer))
             .await?;
         let bridge = opened.map_err(|error| RequestError::BadRequest(format!("{error:#}")))?;
 
-        let installed = self.0.firewall.gateway_rules.install(&self.0).await;
+        let installed = self.host.install_gateway_rules().await;
         installed.map_err(RequestError::internal)?;
 
         Ok(bridge)
     }
 
-    /// Tells the node of the other interfaces of the container behind a port, including those that
-    /// it is about to get.
+    /// Frees a container that a command has detached from its rules, unless it has another weave
+    /// interface.
     ///
     /// # Errors
     /// Fails if the kernel refuses, or the daemon stops.
-    pub async fn adopt_secondary_ports(
-        &self,
-        port: Link,
-        pending: Vec<PendingInterface>,
-    ) -> Result<(), RequestError> {
-        let adopted = self
-            .0
-            .ask(|answer| WorkerCommand::AdoptSecondary(Box::new(port), pending, answer))
-            .await?;
-        adopted.map_err(RequestError::internal)
+    pub async fn release_container(&self, ns: &Netns) -> Result<(), AdmissionError> {
+        let links = self.netlink().links_into(ns).await?;
+        if links.iter().any(|link| bridge::is_port(&link.name)) {
+            return Ok(());
+        }
+
+        for link in links {
+            if link.has_mark(DeviceMark::Secondary) {
+                self.release_secondary_port(link).await?;
+            }
+        }
+
+        Ok(self.policy().release_guard(ns).await?)
     }
 
     /// Removes all that weave has put on a secondary port of a container that is detached.
@@ -233,7 +198,7 @@ impl HostHandle {
     /// Fails if the kernel refuses, or the daemon stops.
     pub async fn release_secondary_port(&self, port: Link) -> Result<(), RequestError> {
         let released = self
-            .0
+            .worker
             .ask(|answer| WorkerCommand::ReleaseSecondary(Box::new(port), answer))
             .await?;
         released.map_err(RequestError::internal)
@@ -243,13 +208,13 @@ impl HostHandle {
     /// traffic.
     #[must_use]
     pub fn addresses(&self, purpose: Use) -> Vec<IpNetwork> {
-        self.0.exposure.addresses(purpose)
+        self.host.exposure.addresses(purpose)
     }
 
     /// Returns the addresses of the bridge that containers have as their gateway.
     #[must_use]
     pub fn gateways(&self) -> Vec<IpNetwork> {
-        self.0.exposure.gateways()
+        self.host.exposure.gateways()
     }
 
     /// Gives the bridge addresses for a use (`weave expose`).
@@ -275,17 +240,22 @@ impl HostHandle {
         if !new.is_empty() {
             let new = ipv6::complete(self.config().ipv6, &new);
             self.check_peers_stay_reachable(&new).await?;
-            self.0
+            self.host
                 .node
                 .take_for_host(new.iter().map(IpNetwork::ip).collect())
                 .await?;
         }
 
-        if self.0.exposure.expose(cidrs, purpose, forwarding).await? {
+        if self
+            .host
+            .exposure
+            .expose(cidrs, purpose, forwarding)
+            .await?
+        {
             self.settle().await?;
             // Apply the policy to the new addresses. Any warnings are left to `status` and
             // `doctor`.
-            self.0.node.enforce_again().await?;
+            self.host.node.enforce_again().await?;
         }
 
         Ok(())
@@ -293,7 +263,7 @@ impl HostHandle {
 
     async fn check_peers_stay_reachable(&self, cidrs: &[IpNetwork]) -> Result<(), RequestError> {
         let peers = self
-            .0
+            .host
             .node
             .report(ReportDetail::All)
             .await?
@@ -328,12 +298,13 @@ impl HostHandle {
         cidrs: &[IpNetwork],
         purpose: Option<Use>,
     ) -> Result<(), RequestError> {
-        if self.0.exposure.hide(cidrs, purpose).await? {
+        if self.host.exposure.hide(cidrs, purpose).await? {
             self.settle().await?;
 
-            // Ignore a failure, because the address is gone either way.
-            // `host_resolver::keep_updated` retries, and logs the error.
-            let _ = host_resolver::update(&self.0).await;
+            // The address is gone either way, and `SharedHost::keep_resolver_updated` tries again.
+            if let Err(error) = self.host.update_resolver().await {
+                tracing::debug!(%error, "systemd-resolved still has a hidden address");
+            }
         }
 
         Ok(())
@@ -358,9 +329,9 @@ impl HostHandle {
             ));
         }
 
-        self.0.exposure.add_dns(cidrs).await?;
+        self.host.exposure.add_dns(cidrs).await?;
 
-        let updated = host_resolver::update(&self.0).await;
+        let updated = self.host.update_resolver().await;
         updated.map_err(|error| RequestError::Internal(format!("{error:#}")))
     }
 
@@ -373,7 +344,7 @@ impl HostHandle {
         let report = Arc::new(report);
 
         let asked = self
-            .0
+            .worker
             .ask(|answer| WorkerCommand::Report(Arc::clone(&report), answer));
         let mut report = match time_limit::within(REPORT_LIMIT, "the kernel", asked).await {
             Ok(complete) => complete?,
@@ -389,7 +360,7 @@ impl HostHandle {
 
         report.router.trusted_subnets = config.options.trusted_subnets.texts().collect();
         report.router.peers_behind = config.options.peers_behind.texts().collect();
-        for (address, device) in refused::senders(self.0.nl.ns()).await {
+        for (address, device) in refused::senders(self.host.nl.ns()).await {
             let text = format!(
                 "weave's own firewall rules drop what {address} sends to its ports through {device}"
             );
@@ -398,8 +369,8 @@ impl HostHandle {
                 .insert(weave_api_types::Notice::PeerDropped(text));
         }
 
-        report.host_addresses = self.0.exposure.status();
-        report.repairs = self.0.repairs.report();
+        report.host_addresses = self.host.exposure.status();
+        report.repairs = self.host.repairs.report();
         Ok(report)
     }
 }

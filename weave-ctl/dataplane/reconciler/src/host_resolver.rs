@@ -2,17 +2,13 @@
 //! with `--with-dns`.
 
 use std::net::Ipv4Addr;
-use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use tokio::sync::Mutex;
 use weave_host_net::resolved;
+use weave_netlink::Netlink;
 
-use crate::handle::SharedHost;
-
-/// Interval at which the settings are checked, to notice a new bridge or retry a failed change.
-const INTERVAL: Duration = Duration::from_secs(10);
+use crate::exposure::Exposure;
 
 /// Settings that this daemon has given systemd-resolved, which keeps them through its own restarts.
 #[derive(Default)]
@@ -25,50 +21,37 @@ struct ResolverRoute {
     server: Ipv4Addr,
 }
 
-/// Restores the settings after a reboot, and whenever the bridge is new. Runs until aborted.
-pub(crate) async fn keep_updated(host: Arc<SharedHost>) {
-    let mut has_warned = false;
+impl HostResolver {
+    /// Makes the settings follow the exposed addresses.
+    pub(crate) async fn update(
+        &self,
+        nl: &Netlink,
+        options: &weave_config::Config,
+        exposure: &Exposure,
+    ) -> Result<()> {
+        let mut applied = self.0.lock().await;
 
-    loop {
-        let result = update(&host).await;
-        if let Err(error) = &result
-            && !has_warned
-        {
-            tracing::warn!(
-                error = format!("{error:#}"),
-                "this host can't resolve the names of containers"
-            );
+        let wanted = match exposure.dns_address() {
+            Some(server) => Some(ResolverRoute {
+                bridge: nl.link(&options.weave_bridge).await?.index,
+                server,
+            }),
+            None => None,
+        };
+        if wanted == *applied {
+            return Ok(());
         }
-        has_warned = result.is_err();
 
-        tokio::time::sleep(INTERVAL).await;
+        let changed = match wanted {
+            Some(route) => {
+                resolved::route_domain(&options.weave_bridge, &options.dns_domain, route.server)
+                    .await
+            }
+            None => resolved::revert(&options.weave_bridge).await,
+        };
+        changed.context("cannot configure systemd-resolved with resolvectl")?;
+
+        *applied = wanted;
+        Ok(())
     }
-}
-
-/// Makes the settings follow the exposed addresses.
-pub(crate) async fn update(host: &SharedHost) -> Result<()> {
-    let mut applied = host.resolver.0.lock().await;
-    let options = &host.config.options;
-
-    let wanted = match host.exposure.dns_address() {
-        Some(server) => Some(ResolverRoute {
-            bridge: host.nl.link(&options.weave_bridge).await?.index,
-            server,
-        }),
-        None => None,
-    };
-    if wanted == *applied {
-        return Ok(());
-    }
-
-    let changed = match wanted {
-        Some(route) => {
-            resolved::route_domain(&options.weave_bridge, &options.dns_domain, route.server).await
-        }
-        None => resolved::revert(&options.weave_bridge).await,
-    };
-    changed.context("cannot configure systemd-resolved with resolvectl")?;
-
-    *applied = wanted;
-    Ok(())
 }

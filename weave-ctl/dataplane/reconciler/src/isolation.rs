@@ -13,23 +13,8 @@ use weave_overlay::fastdp::networks::{entries, memberships, subnets};
 use weave_types::network::{NetworkEntry, Networks};
 
 use crate::Config;
-use crate::handle::SharedHost;
 use crate::overlays::Overlays;
-use crate::worker::WorkerCommand;
-
-/// Notifies the worker whenever the named networks change. Starts only once the node has loaded all
-/// networks.
-pub(crate) async fn follow(host: Arc<SharedHost>) {
-    let mut changes = host.node.network_changes();
-    changes.mark_changed();
-    if host.node.started().await.is_err() {
-        return;
-    }
-
-    while changes.changed().await.is_ok() {
-        host.send(WorkerCommand::Networks);
-    }
-}
+use crate::shared::SharedHost;
 
 /// The networks and ports that the BPF maps should describe.
 #[derive(Default)]

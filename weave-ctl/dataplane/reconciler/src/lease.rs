@@ -25,8 +25,11 @@ pub(crate) struct LeaseGuard {
 
 /// Returns the end of the lease that an earlier daemon has left in the kernel, as a time since
 /// boot.
-pub(crate) fn inherited(overlays: &mut Overlays) -> Option<Duration> {
-    overlays.port_programs().ok()?.maps().lease_end().ok()?
+pub(crate) fn inherited(overlays: &mut Overlays) -> anyhow::Result<Option<Duration>> {
+    match overlays.port_programs() {
+        Ok(datapath) => Ok(datapath.maps().lease_end()?),
+        Err(_without_bpf) => Ok(None),
+    }
 }
 
 impl LeaseGuard {

@@ -11,6 +11,8 @@
 //! | multicast | netlink, namespaces | finds the groups of the containers |
 //! | policy | all of these | rules of network policy |
 
+mod admission;
+mod commands;
 mod devices;
 mod dns;
 mod driver;
@@ -21,6 +23,7 @@ mod external;
 mod failures;
 mod fast_path;
 mod firewall;
+mod firewall_tasks;
 mod gateways;
 mod handle;
 mod host_resolver;
@@ -30,21 +33,23 @@ mod multicast;
 mod overlays;
 mod own_thread;
 pub mod policy;
+mod port_info;
 mod ports;
 mod repairs;
 mod report;
 mod routes;
 mod secondary;
+mod shared;
 mod start;
 mod streams;
 mod tunnels;
 mod worker;
 
+pub use admission::request::{Admission, AdmissionError, PendingInterface};
 pub use driver::PathDriver;
 pub use firewall::traffic_rules::TrafficRules;
-pub use handle::{HostHandle, PortDownGuard};
+pub use handle::HostHandle;
 pub use repairs::{RepairLog, Repairs};
-pub use secondary::PendingInterface;
 pub use start::{GuardedHost, PreparedHost, RunningHost};
 use weave_firewall::AcceptedTraffic;
 use weave_types::address::Cidr;

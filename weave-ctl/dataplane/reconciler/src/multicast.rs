@@ -21,8 +21,8 @@ use weave_node::NodeInput;
 use weave_node::multicast::Groups;
 use weave_process::ticks;
 
-use crate::handle::SharedHost;
-use crate::ports;
+use crate::port_info;
+use crate::shared::SharedHost;
 
 /// A container that has joined more groups than this receives all multicast.
 const MAX_GROUPS: usize = 256;
@@ -40,15 +40,6 @@ const SOON: Duration = Duration::from_secs(5);
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 /// Longest pause after reading the groups.
 const MAX_PAUSE: Duration = Duration::from_millis(500);
-
-/// Groups that the BPF programs let pass. Ports and neighbours that are not listed get all.
-#[derive(Clone, Default)]
-pub(crate) struct MulticastListeners {
-    /// Groups of each container port, by interface index.
-    pub(crate) ports: BTreeMap<u32, Groups>,
-    /// Groups that each neighbour needs, by short ID.
-    pub(crate) neighbours: BTreeMap<u32, Groups>,
-}
 
 /// A container's port, with the multicast groups that were last read from the container.
 struct MulticastPort {
@@ -70,7 +61,7 @@ impl MulticastPort {
         // A port that weave did not create, or that may use any source address, may also receive
         // multicast on behalf of others. Without a MAC address it gets all groups.
         let mac = if is_port(&link.name) {
-            ports::checked_mac(&host.config, &link)
+            port_info::checked_mac(&host.config, &link)
         } else {
             None
         };
@@ -185,7 +176,7 @@ async fn read(
     for port in ports.values_mut().filter(|port| !port.is_current) {
         port.groups = None;
         if let Some((nsid, index)) = port.followed_end(host)
-            && let Some(ns) = containers.open(&host.nl, nsid).await
+            && let Some(ns) = containers.open(&host.nl, nsid).await?
         {
             let groups = listeners::joined_by_container(&ns, index).await;
             port.groups = groups.filter(|groups| groups.len() <= MAX_GROUPS);

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use parking_lot::{RwLock, RwLockReadGuard};
 use weave_common::NextHop;
 use weave_firewall::weave_net_rules;
@@ -32,10 +32,11 @@ use weave_types::allowed::AllowedAddresses;
 use weave_types::name::ShortId;
 
 use crate::devices::bridge_config;
+use crate::failures::one_line;
 use crate::fast_path::{
     ActiveBackend, FastPath, FastPathStarter, load_without_forwarding, port_fault, receive_vxlan,
 };
-use crate::handle::SharedHost;
+use crate::shared::SharedHost;
 use crate::{Config, Repairs};
 
 /// Maximum number of sleeve threads. More gain nothing, as each flow stays on one thread.
@@ -269,19 +270,19 @@ impl Overlays {
 
     /// Restores entries of the BPF maps that another program has changed, and replaces one port's
     /// clsact filter by a link.
-    pub(crate) fn check_maps(&mut self, now: Now) {
+    pub(crate) fn check_maps(&mut self, now: Now) -> anyhow::Result<()> {
         let Ok(datapath) = self.port_programs() else {
-            return;
+            return Ok(());
         };
 
-        if let Err(error) = datapath.confirm_listeners().and(datapath.repair(now)) {
-            tracing::debug!(%error, "cannot check the BPF maps, trying again");
-        }
+        let checked = datapath.confirm_listeners().and(datapath.repair(now));
 
         if let Err(error) = datapath.link_next_port() {
             // The container may have ended. Otherwise the next reconciliation attaches the program.
             tracing::debug!(%error, "a new port has no BPF link yet");
         }
+
+        checked.context("cannot check the BPF maps")
     }
 
     /// Creates the VXLAN device that receives on a UDP port, if missing (wire.md 8.2).
@@ -472,29 +473,6 @@ impl Overlays {
             repairs.add("program", what, datapath.reattach_xdp(index));
         }
     }
-}
-
-/// Formats an error with its causes on one line. Further lines, such as the verifier's log, go to
-/// the debug log.
-pub(super) fn one_line(error: &anyhow::Error) -> String {
-    let mut causes = error.chain().map(ToString::to_string).peekable();
-    let mut distinct = Vec::new();
-
-    while let Some(cause) = causes.next() {
-        // Skip an error whose text ends with that of its cause, so that nothing is printed twice.
-        if !causes.peek().is_some_and(|next| cause.ends_with(next)) {
-            distinct.push(cause);
-        }
-    }
-
-    let text = distinct.join(": ");
-    let mut lines = text.lines();
-    let first = lines.next().unwrap_or_default().to_owned();
-    if lines.next().is_some() {
-        tracing::debug!(error = %text, "full text of a shortened error");
-    }
-
-    first
 }
 
 async fn start_sleeve(

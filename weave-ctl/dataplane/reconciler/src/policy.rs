@@ -22,17 +22,20 @@ use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::task::block_in_place;
 use weave_api_types::v1::policy::ConnectionVerdict;
 use weave_common::policy::{PortRules, Settings, Verdict};
+use weave_container_net::container_guard;
 use weave_dns_server::server::DnsServerHandle as Dns;
 use weave_firewall::expose;
 use weave_host_net::bridge;
 use weave_host_net::marks::DeviceMark;
 use weave_host_net::weave_link::WeaveLink;
 use weave_netlink::link::Link;
-use weave_netlink::{NetError, Netlink};
+use weave_netlink::{NetError, Netlink, Netns};
 use weave_node::policy::{
     EnforcementResult, InheritedRules, PolicyInput, PolicyOutput, PolicySnapshot,
 };
 use weave_node::{NodeInput, RequestError};
+use weave_node_handle::NodeHandle;
+use weave_os::channel::SendOrDiscard as _;
 use weave_overlay::fastdp::attach::Hook;
 use weave_overlay::fastdp::loader::HostNat;
 use weave_overlay::policy::{Enforcer, Exit, FilteredPort, pins};
@@ -40,10 +43,10 @@ use weave_policy::compile::{PolicyCompiler, PolicyTables};
 use weave_policy::explain::{self, ConnectionProbe, ForwardedConnection};
 use weave_policy::workload::Port;
 use weave_policy::world::World;
+use weave_ports::RulesInForce;
 
-use crate::Config;
-use crate::handle::SharedHost;
-use crate::overlays::one_line;
+use crate::failures::one_line;
+use crate::{Config, RepairLog};
 use denials::RecentDenials;
 use guards::ContainerGuards;
 use marks::RestrictedMarks;
@@ -59,6 +62,9 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_PAUSE_FACTOR: u32 = 300;
 /// Maximum interval at which maps and filters are checked.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Longest wait for the first policy after the start, which depends on a neighbour.
+const KNOWN_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Interval at which expired addresses from DNS answers are removed from the allowed ones.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(15);
@@ -122,6 +128,8 @@ struct EnforcementState {
     compiler: PolicyCompiler,
     /// Input and output of the latest compilation that reached the kernel.
     world: Arc<World>,
+    /// Earlier snapshot whose connections a failure has kept from being checked against `world`.
+    unchecked: Option<Arc<World>>,
     ports: BTreeMap<u32, FilteredPort>,
     tables: PolicyTables,
     /// Flags that were last written to the kernel. `None` forces the next update to rewrite the
@@ -142,10 +150,22 @@ struct KernelUpdate<'a> {
     routes: bool,
 }
 
-/// Enforces the snapshots of the node, and keeps their rules in the kernel. Runs until aborted.
-pub(crate) async fn run(host: Arc<SharedHost>, dns: Option<Dns>) {
-    let kernel = &host.policy;
+/// The parts of the host that the task uses.
+pub(crate) struct PolicyHost<'a> {
+    pub(crate) config: &'a Config,
+    pub(crate) nl: &'a Netlink,
+    pub(crate) node: &'a NodeHandle,
+    pub(crate) repairs: &'a RepairLog,
+}
 
+/// Enforces the snapshots of the node, and keeps their rules in the kernel. Runs until aborted.
+/// `firewall` is notified when another program may have changed the firewall.
+pub(crate) async fn run(
+    kernel: &KernelPolicy,
+    host: PolicyHost<'_>,
+    mut firewall: watch::Receiver<()>,
+    dns: Option<Dns>,
+) {
     // The queue can be unbounded, because WeaveDNS sends only one request per container at a time.
     let (opener, mut openings) = mpsc::unbounded_channel();
     if let Some(dns) = &dns {
@@ -157,7 +177,6 @@ pub(crate) async fn run(host: Arc<SharedHost>, dns: Option<Dns>) {
         tokio::time::interval_at(weave_process::ticks::origin().into(), EXPIRY_INTERVAL);
     expiry.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
 
-    let mut firewall = host.firewall.changes();
     let mut commands = kernel.command_receiver.lock().await;
     let mut is_enabled = false;
     let mut samples =
@@ -183,7 +202,7 @@ pub(crate) async fn run(host: Arc<SharedHost>, dns: Option<Dns>) {
             }
             // Leave WeaveDNS's requests queued until the first snapshot has arrived.
             Some(opening) = openings.recv(), if kernel.enforced.borrow().is_some() => {
-                let opened = kernel.state.lock().await.open(&host.nl, &opening).await;
+                let opened = kernel.state.lock().await.open(host.nl, &opening).await;
                 opening.finish(opened.map_err(|error| one_line(&error)));
                 None
             }
@@ -192,7 +211,7 @@ pub(crate) async fn run(host: Arc<SharedHost>, dns: Option<Dns>) {
                 None
             }
             _ = expiry.tick(), if is_enabled => {
-                kernel.state.lock().await.expire_names(&host.nl).await;
+                kernel.state.lock().await.expire_names(host.nl).await;
                 None
             }
             Ok(()) = firewall.changed() => {
@@ -200,7 +219,7 @@ pub(crate) async fn run(host: Arc<SharedHost>, dns: Option<Dns>) {
                 was_changed.then_some("the firewall rules of network policy had been changed")
             }
             _ = samples.tick(), if is_enabled => {
-                let was_changed = kernel.state.lock().await.maintain(&host.nl).await;
+                let was_changed = kernel.state.lock().await.maintain(host.nl).await;
                 was_changed.then_some("the maps or filters of network policy had been changed")
             }
         };
@@ -246,6 +265,16 @@ impl KernelPolicy {
             .is_none_or(|world| world.has_rules())
     }
 
+    /// Waits until the daemon knows the policy, but at most [`KNOWN_TIMEOUT`]. With lost documents
+    /// it never does.
+    pub async fn known(&self) {
+        let mut enforced = self.enforced.subscribe();
+        let known = tokio::time::timeout(KNOWN_TIMEOUT, enforced.wait_for(Option::is_some));
+        if known.await.is_err() {
+            tracing::debug!("network policy is still unknown");
+        }
+    }
+
     /// Asks the task to load the programs now, so that the first container with rules need not wait
     /// for the kernel's verifier.
     pub fn preload(&self) {
@@ -271,24 +300,52 @@ impl KernelPolicy {
     }
 
     pub(crate) fn send(&self, command: PolicyOutput) {
-        let _ = self.commands.send(command);
+        self.commands.send_or_discard(command);
     }
 
-    async fn enforce(&self, host: &SharedHost, snapshot: PolicySnapshot) -> EnforcementResult {
+    /// Removes the guard from a container's namespaces, unless the rules in force restrict it.
+    pub(crate) async fn lift_guard(
+        &self,
+        proof: &RulesInForce,
+        namespaces: &[Netns],
+    ) -> Result<(), NetError> {
+        for ns in namespaces {
+            // Most containers have no guard, and need not wait for the lock.
+            if !container_guard::exists(ns).await? {
+                continue;
+            }
+
+            // The lock keeps a new rule from being enforced between the check and the removal.
+            let state = self.state.lock().await;
+            let world = self.enforced.borrow().clone();
+            if world.is_some_and(|world| !world.restricts_port(proof.port().0)) {
+                state.guards.lift(ns).await?;
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Removes the guard of a container that has no port any more.
+    pub(crate) async fn release_guard(&self, ns: &Netns) -> Result<(), NetError> {
+        self.state.lock().await.guards.lift(ns).await
+    }
+
+    async fn enforce(&self, host: &PolicyHost<'_>, snapshot: PolicySnapshot) -> EnforcementResult {
         let world = snapshot.world;
 
         let ports: BTreeMap<_, _> = snapshot
             .ports
             .iter()
             .map(|port| {
-                let filtered = crate::ports::filtered(&host.config, port, &snapshot.sources);
+                let filtered = crate::port_info::filtered(host.config, port, &snapshot.sources);
                 (port.ifindex, filtered)
             })
             .collect();
 
         let mut state = self.state.lock().await;
         state.publish(&self.enforced, Arc::clone(&world));
-        let mut enforced = state.enforce(&host.nl, &world, &ports).await;
+        let mut enforced = state.enforce(host.nl, &world, &ports).await;
 
         // Pods need no guards, because they get no interfaces later and have no DNS server inside.
         if let Ok(failed) = &mut enforced
@@ -297,7 +354,7 @@ impl KernelPolicy {
             failed.extend(
                 state
                     .guards
-                    .update(&host.nl, &world, &snapshot.interfaces)
+                    .update(host.nl, &world, &snapshot.interfaces)
                     .await,
             );
         }
@@ -431,18 +488,19 @@ impl EnforcementState {
             let has_filter = nl
                 .has_filter(ifindex, hook.direction(), hook.priority())
                 .await;
-            if matches!(has_filter, Ok(false))
-                && matches!(nl.link_by_index(ifindex).await, Ok(Some(_)))
+            // A filter that cannot be checked is attached again.
+            if !matches!(has_filter, Ok(true))
+                && !matches!(nl.link_by_index(ifindex).await, Ok(None))
             {
                 enforcer.forget_filter((ifindex, hook));
                 was_changed = true;
             }
         }
 
-        if self.after_nat
-            && let Ok(exits) = exits(nl, &self.bridge).await
-        {
-            was_changed |= block_in_place(|| enforcer.set_exits(&exits)).is_err();
+        if self.after_nat {
+            let exits = exits(nl, &self.bridge).await;
+            was_changed |=
+                !exits.is_ok_and(|all| block_in_place(|| enforcer.set_exits(&all)).is_ok());
         }
 
         let pause =
@@ -540,6 +598,11 @@ impl EnforcementState {
 
         let tables = block_in_place(|| self.compiler.compile(world));
         let untracked = connections::containers(nl, world, enforcer.untracked(&tables)).await;
+        // The new rules must not wait for a second attempt.
+        let untracked = untracked.unwrap_or_else(|error| {
+            tracing::warn!(%error, "existing connections pause until their clients send again");
+            Vec::new()
+        });
         let host = self.after_nat.then_some(nl.ns());
         connections::track_existing(&untracked, host, enforcer).await;
 
@@ -555,12 +618,16 @@ impl EnforcementState {
         // Track again, because containers may have accepted more connections in the meantime.
         connections::track_existing(&untracked, host, enforcer).await;
 
-        let earlier = std::mem::replace(&mut self.world, Arc::clone(world));
-        if (is_new || routes) && world.may_forbid_more_than(&earlier) {
-            let containers = connections::containers(nl, world, self.restricted().collect()).await;
+        let replaced = std::mem::replace(&mut self.world, Arc::clone(world));
+        let is_due = is_new || routes || self.unchecked.is_some();
+        let earlier = Arc::clone(self.unchecked.get_or_insert(replaced));
+        if is_due && world.may_forbid_more_than(&earlier) {
+            let containers =
+                connections::containers(nl, world, self.restricted().collect()).await?;
             let host = (routes || self.after_nat).then_some(nl.ns());
             connections::end_forbidden(&containers, host, enforcer, [&earlier, world]).await;
         }
+        self.unchecked = None;
 
         if failed.is_empty() {
             self.ports.clone_from(ports);

@@ -1,47 +1,33 @@
 //! Ports: the host's ends of the interfaces of containers.
 //!
 //! `Ports` follows the kernel's notifications and periodic scans. For each port it attaches the BPF
-//! programs, applies source validation and network isolation, and tells the node. It also repairs
-//! misconfigured ports, and keeps a port down if its address has no lease or its network cannot be
-//! isolated.
-
-mod verdict;
+//! programs, applies source validation and network isolation, and tells the node. Whether a port is
+//! up is left to [`crate::admission`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use weave_common::PortSources;
 use weave_container_net::ps;
 use weave_firewall::expose;
 use weave_host_net::bridge::{self, HOST_END, is_port};
-use weave_host_net::bridge_check::{self, NOT_IN_BRIDGE};
-use weave_host_net::identity::PortIdentity;
-use weave_host_net::marks::DeviceMark;
 use weave_host_net::weave_link::WeaveLink;
 use weave_netlink::link::Link;
 use weave_netlink::{Mac, NetError};
 use weave_node::NodeInput;
 use weave_node::policy::{FreeSources, PolicyInput, PortChange, PortInfo, SenderAddresses};
-use weave_overlay::fastdp::datapath::{self, Datapath, DatapathError};
-use weave_overlay::policy::FilteredPort;
+use weave_overlay::fastdp::datapath::{Datapath, DatapathError};
+use weave_ports::ClosedPortReason;
 use weave_process::problems::ContainerFeature;
-use weave_types::Now;
 use weave_types::address::IpNetwork;
 use weave_types::sources::Sources;
 
-use self::verdict::{ClosedPortReason, PortFacts, PortVerdict};
-use crate::handle::SharedHost;
+use crate::Config;
 use crate::isolation::Isolation;
 use crate::lease::LeaseGuard;
 use crate::overlays::Overlays;
-use crate::{Config, PortDownGuard, Repairs};
-
-/// Time that a port may take to come up while its container is being attached.
-const GRACE: Duration = Duration::from_secs(1);
-/// Interval at which a closed port is checked while only its admission, the wait for its policy
-/// rules, keeps it from being reopened.
-const REOPEN_INTERVAL: Duration = Duration::from_millis(200);
+use crate::port_info::{checked, checked_mac, info, source};
+use crate::shared::SharedHost;
 
 /// Receives the name of each port that has been deleted.
 pub(crate) type OnDeleted = Box<dyn Fn(&str) + Send + Sync>;
@@ -55,20 +41,6 @@ struct PortState {
     pinned: Option<Mac>,
     /// Description of the port, if its container may send from further networks.
     with_sources: Option<PortInfo>,
-    /// Refers to the port's `PortDownGuard`. While that exists, the port waits for its rules and
-    /// must stay down.
-    admission: Weak<()>,
-    condition: PortCondition,
-}
-
-/// Condition of a port at its last check.
-#[derive(Clone, Copy)]
-enum PortCondition {
-    Normal,
-    /// Down or wrongly configured since this time.
-    Misconfigured(Now),
-    /// Set down by this daemon, or left without a bridge before its start.
-    Closed,
 }
 
 /// Ports of the bridge.
@@ -81,77 +53,12 @@ pub(crate) struct Ports {
     /// Networks of the ports.
     pub(crate) isolation: Isolation,
     pub(crate) lease: LeaseGuard,
-    /// Time at which a misconfigured or closed port must be checked again.
-    deadline: Option<Now>,
 }
 
 /// Returns the interval at which to poll this many containers: one second for each, so that the
 /// cost of polling does not grow with their number.
 pub(crate) fn polling_interval(containers: usize) -> Duration {
     Duration::from_secs(containers as u64)
-}
-
-pub(crate) fn info(link: &Link) -> PortInfo {
-    let sender = link.identity().map(
-        |PortIdentity {
-             mac,
-             substitute,
-             addrs,
-             sources,
-         }| SenderAddresses {
-            mac: substitute.unwrap_or(mac),
-            chosen_mac: substitute.and(Some(mac)),
-            addresses: addrs,
-            sources,
-        },
-    );
-
-    PortInfo {
-        ifindex: link.index,
-        name: link.name.clone(),
-        netns_id: link.peer_nsid,
-        sender,
-        was_restricted: link.has_mark(DeviceMark::Restricted),
-    }
-}
-
-/// Returns the addresses of a port's container; `None` if they are not checked.
-fn checked<'a>(config: &Config, port: &'a PortInfo) -> Option<&'a SenderAddresses> {
-    port.sender
-        .as_ref()
-        .filter(|sender| !config.options.no_spoof_check && sender.sources != Sources::Any)
-}
-
-/// Returns the MAC address of a port's container; `None` if it is not checked.
-pub(crate) fn checked_mac(config: &Config, link: &Link) -> Option<Mac> {
-    checked(config, &info(link)).map(|sender| sender.mac)
-}
-
-/// Returns the sources that a port's container may use; `None` for all.
-fn source(config: &Config, port: &PortInfo, free: &FreeSources) -> Option<PortSources> {
-    let sender = checked(config, port)?;
-    let further = if sender.sources != Sources::None {
-        free.get(&port.ifindex)
-    } else {
-        None
-    };
-    let further = further.map_or(&[][..], Vec::as_slice);
-
-    let mut own = sender.addresses.clone();
-    if let Some(chosen) = sender.chosen_mac {
-        own.push(datapath::link_local(chosen).into());
-    }
-
-    Some(datapath::source(sender.mac, &own, further))
-}
-
-/// Returns a port as the filters of network policy need it.
-pub(crate) fn filtered(config: &Config, port: &PortInfo, free: &FreeSources) -> FilteredPort {
-    FilteredPort {
-        name: port.name.clone(),
-        source: source(config, port, free),
-        mac: port.sender.as_ref().map(|sender| sender.mac),
-    }
 }
 
 /// Tells the fast path whether a port has a bandwidth limit.
@@ -175,79 +82,7 @@ impl PortState {
             hairpin: name.starts_with(HOST_END),
             pinned: None,
             with_sources: None,
-            admission: Weak::new(),
-            condition: PortCondition::Normal,
         }
-    }
-
-    async fn close(
-        &mut self,
-        host: &SharedHost,
-        link: &Link,
-        reason: ClosedPortReason,
-    ) -> Result<(), NetError> {
-        self.condition = PortCondition::Closed;
-        if !link.up {
-            return Ok(());
-        }
-
-        tracing::warn!(port = %link.name, %reason, "closing a port");
-        match host.nl.set_down(link).await {
-            // The container has ended.
-            Err(error) if error.errno() == Some(libc::ENODEV) => Ok(()),
-            result => result,
-        }
-    }
-
-    /// Puts the port into the bridge and brings it up. If the runtime may still be setting the port
-    /// up, does nothing yet, and returns the end of the grace period.
-    async fn open(
-        &mut self,
-        host: &SharedHost,
-        now: Now,
-        link: &Link,
-        bridge: &Link,
-        repairs: &mut Repairs,
-    ) -> Option<Now> {
-        let before = std::mem::replace(&mut self.condition, PortCondition::Normal);
-        let fault = bridge_check::port_fault(Some(link), bridge, None)?;
-
-        let since = match before {
-            PortCondition::Normal => Some(now),
-            PortCondition::Misconfigured(since) => Some(since),
-            PortCondition::Closed => None,
-        };
-
-        if let Some(since) = since
-            && fault != NOT_IN_BRIDGE
-            && now < since + GRACE
-        {
-            self.condition = PortCondition::Misconfigured(since);
-            return Some(since + GRACE);
-        }
-
-        match bridge::reset_container_port(&host.nl, link, bridge, self.hairpin).await {
-            Ok(()) if matches!(before, PortCondition::Closed) => {}
-            // The container has ended.
-            Err(error) if error.errno() == Some(libc::ENODEV) => {}
-            result => repairs.add("container", format!("{} {fault}", link.name), result),
-        }
-        None
-    }
-
-    /// Leaves the port as it is. If it can be reopened once its admission ends, returns when to
-    /// check it again, because that causes no notification.
-    fn leave(&mut self, now: Now, facts: PortFacts) -> Option<Now> {
-        if !matches!(self.condition, PortCondition::Closed) {
-            self.condition = PortCondition::Normal;
-            return None;
-        }
-
-        let afterwards = PortFacts {
-            is_admitting: false,
-            ..facts
-        };
-        (afterwards.verdict() == PortVerdict::Open).then_some(now + REOPEN_INTERVAL)
     }
 }
 
@@ -303,7 +138,6 @@ impl Ports {
             free: None,
             isolation: Isolation::default(),
             lease: LeaseGuard::default(),
-            deadline: None,
         }
     }
 
@@ -414,34 +248,44 @@ impl Ports {
         sender.map_or(&[], |sender| sender.sources.networks())
     }
 
-    /// Returns the time at which [`Self::repair`] has to look at a misconfigured or closed port
-    /// again.
-    pub(crate) fn next_deadline(&self) -> Option<Now> {
-        self.deadline
+    /// Returns whether an interface is one of the ports. One that this daemon has never seen in the
+    /// bridge is recognised by its name.
+    pub(crate) fn includes(&self, link: &Link, bridge: Option<&Link>) -> bool {
+        let is_elsewhere = link.master.is_some() && link.master != bridge.map(|own| own.index);
+        self.by_index.contains_key(&link.index) || (is_port(&link.name) && !is_elsewhere)
     }
 
-    /// Applies source validation to a port that is being attached or changed.
-    pub(crate) async fn admit(
-        &mut self,
-        host: &SharedHost,
-        overlays: &mut Overlays,
-        link: &Link,
-    ) -> Result<PortDownGuard, DatapathError> {
-        self.update(host, overlays, link).await?;
-
-        let known = &mut self.entry(link.index, &link.name).admission;
-        let token = known.upgrade().unwrap_or_default();
-        *known = Arc::downgrade(&token);
-        Ok(PortDownGuard(token))
+    /// Returns whether the bridge has to send a port's frames back to it.
+    pub(crate) fn has_hairpin(&self, ifindex: u32) -> bool {
+        self.by_index.get(&ifindex).is_some_and(|port| port.hairpin)
     }
 
-    /// Applies the addresses in the alias of a port, and tells the node of them.
-    async fn update(
+    /// Returns whether the node has reported all that [`Self::barrier`] depends on.
+    pub(crate) fn knows_barriers(&self) -> bool {
+        self.lease.allowed().is_some() && self.isolation.networks().is_some()
+    }
+
+    /// Returns why a port must be down whatever its rules are, as far as that is known.
+    pub(crate) fn barrier(&self, overlays: &mut Overlays, port: &Link) -> Option<ClosedPortReason> {
+        if self.lease.forbids(port) == Some(true) {
+            return Some(ClosedPortReason::NoLease);
+        }
+
+        let lacks_isolation = overlays.port_programs().is_err()
+            && self.isolation.is_needed_for(&info(port)) == Some(true);
+        lacks_isolation.then_some(ClosedPortReason::NoIsolation)
+    }
+
+    /// Applies the addresses and the limit that are recorded on a port, and tells the node.
+    pub(crate) async fn update(
         &mut self,
         host: &SharedHost,
         overlays: &mut Overlays,
         link: &Link,
     ) -> Result<(), DatapathError> {
+        let is_limited = link.bandwidth().is_set();
+        set_limited(overlays.programs_mut(), link.index, is_limited);
+
         let port = info(link);
         let attached = self.attach_program(&host.config, overlays.programs_mut(), &port);
         self.isolation.update(overlays, &port);
@@ -487,11 +331,6 @@ impl Ports {
         }
 
         self.entry(link.index, &link.name);
-        set_limited(
-            overlays.programs_mut(),
-            link.index,
-            link.bandwidth().is_set(),
-        );
 
         // A notification for a port that is down and has no alias may predate the port's admission.
         // Ignore it, so that it does not undo the admission.
@@ -549,14 +388,14 @@ impl Ports {
             datapath.remove_stale_pins(|index| alive.contains(&index));
 
             // Collect the deleted ports from the maps too, so that those of an earlier daemon are
-            // removed.
+            // removed. A port that has only left the bridge keeps its rules for its return.
             let gone: BTreeSet<_> = datapath
                 .ports()
                 .keys()
                 .chain(datapath.sources().keys())
                 .chain(datapath.limited())
                 .chain(datapath.maps().member_ports())
-                .filter(|index| !present.contains_key(index))
+                .filter(|index| !self.by_index.contains_key(index))
                 .copied()
                 .collect();
             for index in gone {
@@ -579,91 +418,5 @@ impl Ports {
             PortChange::Scanned(ports, alive.into_iter().collect()),
         )
         .await;
-    }
-
-    /// Brings down the ports whose addresses this ephemeral host may no longer use, and removes
-    /// such addresses from the bridge.
-    pub(crate) async fn close_forbidden(&mut self, host: &SharedHost) -> anyhow::Result<()> {
-        for link in host.nl.links().await? {
-            if let Some(port) = self.by_index.get_mut(&link.index)
-                && link.up
-                && self.lease.forbids(&link) == Some(true)
-            {
-                port.close(host, &link, ClosedPortReason::NoLease).await?;
-            }
-        }
-
-        if let Some(allowed) = self.lease.allowed() {
-            host.exposure.follow_lease(allowed.clone()).await?;
-        }
-        Ok(())
-    }
-
-    /// Takes over the ports that `weave reset` has left without a bridge, so that connecting them
-    /// is not reported as a repair.
-    pub(crate) fn inherit(&mut self, links: &[Link]) {
-        for link in links
-            .iter()
-            .filter(|link| is_port(&link.name) && link.master.is_none())
-        {
-            self.entry(link.index, &link.name).condition = PortCondition::Closed;
-        }
-    }
-
-    /// Puts ports back into the bridge and brings them up. Those that this daemon has never seen in
-    /// the bridge are recognised by name. Without the BPF programs, the ports of named networks are
-    /// kept down instead.
-    pub(crate) async fn repair(
-        &mut self,
-        host: &SharedHost,
-        overlays: &mut Overlays,
-        now: Now,
-        bridge: &Link,
-        links: &[Link],
-        repairs: &mut Repairs,
-    ) {
-        let can_isolate = overlays.port_programs().is_ok();
-        let mut deadlines = Vec::new();
-
-        for link in links.iter().filter(|link| !link.is_unfinished()) {
-            let looks_ours =
-                is_port(&link.name) && link.master.is_none_or(|master| master == bridge.index);
-            if !looks_ours && !self.by_index.contains_key(&link.index) {
-                continue;
-            }
-
-            let lacks_lease = self.lease.forbids(link);
-            let lacks_isolation = if can_isolate {
-                Some(false)
-            } else {
-                self.isolation.is_needed_for(&info(link))
-            };
-
-            let port = self.entry(link.index, &link.name);
-            let facts = PortFacts {
-                is_up: link.up,
-                is_admitting: port.admission.strong_count() > 0,
-                lacks_lease,
-                lacks_isolation,
-            };
-
-            match facts.verdict() {
-                PortVerdict::Open => {
-                    deadlines.extend(port.open(host, now, link, bridge, repairs).await)
-                }
-                PortVerdict::Leave => deadlines.extend(port.leave(now, facts)),
-                PortVerdict::Closed(reason) => {
-                    if let Err(error) = port.close(host, link, reason).await {
-                        repairs.add(
-                            "container",
-                            format!("{} is up, although {reason}", link.name),
-                            Err(error),
-                        );
-                    }
-                }
-            }
-        }
-
-        self.deadline = deadlines.into_iter().min();
     }
 }

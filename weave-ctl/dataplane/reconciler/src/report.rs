@@ -30,6 +30,27 @@ use crate::overlays::Overlays;
 use crate::ports::Ports;
 use crate::routes::Routes;
 
+/// Failures to read the fast path's state for a report. Without them, `doctor` would take the empty
+/// lists for a sign of health.
+#[derive(Default)]
+pub(crate) struct ReadFailures(Vec<String>);
+
+impl ReadFailures {
+    /// Returns what has been read, or else notes the failure and returns nothing.
+    fn note<T: Default>(&mut self, read: Result<T, impl std::fmt::Display>) -> T {
+        read.unwrap_or_else(|error| {
+            self.0
+                .push(format!("cannot read the state of the fast path: {error:#}"));
+            T::default()
+        })
+    }
+
+    /// Returns the problem to report, if anything could not be read.
+    pub(crate) fn first(self) -> Option<String> {
+        self.0.into_iter().next()
+    }
+}
+
 /// Returns the node's report with the state of the overlays. `veth` is the reason why new
 /// containers get veth pairs.
 pub(crate) fn complete(
@@ -39,6 +60,7 @@ pub(crate) fn complete(
     overlays: &Overlays,
     routes: &Routes,
     veth: Option<&str>,
+    failures: &mut ReadFailures,
 ) -> Report {
     let mut report = node.report.clone();
     let known = node.report.router.peers.iter();
@@ -59,10 +81,10 @@ pub(crate) fn complete(
         Err(_) => format!("{TAP} (via TAP)"),
     };
     if node.detail == ReportDetail::All {
-        report.router.macs = macs(overlays, config.name, &peers);
+        report.router.macs = macs(overlays, config.name, &peers, failures);
     }
 
-    let mut counters = counters(overlays);
+    let mut counters = counters(overlays, failures);
     report.sleeve = Some(
         match overlays.sleeve.as_ref().map(|sleeve| sleeve.engine()) {
             Ok(engine) => weave_api_types::Sleeve {
@@ -79,7 +101,7 @@ pub(crate) fn complete(
     let fast = report.fast_datapath.get_or_insert_default();
     let backend = overlays.fastdp.as_ref().map_err(|why| why.as_str());
     match backend.and_then(ActiveBackend::programs) {
-        Ok(datapath) => add_programs(fast, datapath, now),
+        Ok(datapath) => add_programs(fast, datapath, now, failures),
         Err(why) => {
             fast.program = ProgramStatus {
                 loaded: false,
@@ -91,7 +113,7 @@ pub(crate) fn complete(
     if let Ok(backend) = backend {
         let underlays = underlays(overlays, routes);
         fast.interfaces = veth.map_or("netkit".to_owned(), |why| format!("veth ({why})"));
-        fast.next_hops = next_hops(backend, &underlays, &peers);
+        fast.next_hops = next_hops(backend, &underlays, &peers, failures);
         fast.underlay = underlays.into_values().collect();
         fast.counters = counters.remove(FASTDP).unwrap_or_default();
         fast.open_vswitch = overlays.open_vswitch().map(open_vswitch);
@@ -128,12 +150,13 @@ pub(crate) fn refusals(
     node: &NodeReport,
     overlays: &Overlays,
     ports: &Ports,
+    failures: &mut ReadFailures,
 ) -> Vec<RefusedSource> {
     let Some((datapath, now)) = overlays.programs().zip(ClockId::CLOCK_MONOTONIC.now().ok()) else {
         return Vec::new();
     };
 
-    let all = datapath.maps().refusals().unwrap_or_default();
+    let all = failures.note(datapath.maps().refusals());
     all.into_iter()
         .filter_map(|(ifindex, refused): (u32, weave_common::RefusedFrame)| {
             let container = node.ports.get(&ifindex)?;
@@ -172,13 +195,14 @@ pub(crate) fn unallowed(
     overlays: &Overlays,
     allowed: &AllowedAddresses,
     networks: &Networks,
+    failures: &mut ReadFailures,
 ) -> Vec<UnallowedAddress> {
     let mut all = overlays
         .engine()
         .map(|engine| engine.unallowed())
         .unwrap_or_default();
     if let Some((datapath, now)) = overlays.programs().zip(ClockId::CLOCK_MONOTONIC.now().ok()) {
-        for (id, refused) in datapath.maps().unallowed().unwrap_or_default() {
+        for (id, refused) in failures.note(datapath.maps().unallowed()) {
             let age = Duration::from(now).saturating_sub(Duration::from_nanos(refused.time_ns));
             all.extend(
                 node.short_ids
@@ -206,10 +230,13 @@ pub(crate) fn unallowed(
 }
 
 /// Returns the packet counters of the overlays that work, by overlay.
-pub(crate) fn counters(overlays: &Overlays) -> BTreeMap<&'static str, BTreeMap<String, u64>> {
+pub(crate) fn counters(
+    overlays: &Overlays,
+    failures: &mut ReadFailures,
+) -> BTreeMap<&'static str, BTreeMap<String, u64>> {
     let fast = overlays
         .backend()
-        .and_then(|backend| backend.verdicts().ok())
+        .and_then(|backend| failures.note(backend.verdicts().map(Some)))
         .map(|counts| (FASTDP, counts.into_iter().map(named_count).collect()));
 
     let names = sleeve::counters::Counters::NAMES.into_iter();
@@ -277,11 +304,11 @@ fn macs(
     overlays: &Overlays,
     own: PeerName,
     peers: &PeerNameIndex<'_>,
+    failures: &mut ReadFailures,
 ) -> Vec<weave_api_types::Mac> {
     let mut macs: Vec<_> = match (&overlays.fastdp, &overlays.sleeve) {
-        (Ok(backend), _) => backend
-            .learnt_macs()
-            .unwrap_or_default()
+        (Ok(backend), _) => failures
+            .note(backend.learnt_macs())
             .into_iter()
             .filter_map(|learnt| {
                 let owner = match learnt.peer {
@@ -331,7 +358,12 @@ fn open_vswitch(backend: &ovs::OpenVswitch) -> OpenVswitch {
 }
 
 /// Fills in the fields about BPF programs and maps.
-fn add_programs(fast: &mut FastDatapath, datapath: &Datapath, now: Now) {
+fn add_programs(
+    fast: &mut FastDatapath,
+    datapath: &Datapath,
+    now: Now,
+    failures: &mut ReadFailures,
+) {
     let first = datapath.underlays().values().next();
     let xdp = first.map(|first| (first.xdp.mode(), first.xdp.reason.as_str()));
     let (mode, reason) = xdp.unwrap_or(("off", "no underlay interface in use yet"));
@@ -346,7 +378,7 @@ fn add_programs(fast: &mut FastDatapath, datapath: &Datapath, now: Now) {
         version: weave_types::VERSION.to_owned(),
     };
 
-    for fill in datapath.maps().usage().iter().flatten() {
+    for fill in failures.note(datapath.maps().usage().map(Vec::from)) {
         fast.maps.push(weave_api_types::MapFill {
             name: fill.name.to_owned(),
             entries: fill.entries as u64,
@@ -368,10 +400,10 @@ fn next_hops(
     backend: &ActiveBackend,
     underlays: &BTreeMap<u32, Underlay>,
     peers: &PeerNameIndex<'_>,
+    failures: &mut ReadFailures,
 ) -> Vec<weave_api_types::NextHop> {
-    backend
-        .next_hops()
-        .unwrap_or_default()
+    failures
+        .note(backend.next_hops())
         .into_iter()
         .filter(|(_, hop)| hop.flags & (NextHop::USABLE | NextHop::SLEEVE) == NextHop::USABLE)
         .filter_map(|(id, hop): (u32, NextHop)| {

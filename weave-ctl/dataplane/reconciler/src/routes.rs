@@ -12,8 +12,8 @@ use weave_netlink::{Mac, NetError, Netlink, underlay};
 use weave_node::NodeInput;
 use weave_paths::{NewPath, PathInput, SessionId, StackBypass, UnderlayRoute};
 
-use crate::handle::SharedHost;
 use crate::overlays::Overlays;
+use crate::shared::SharedHost;
 
 /// A neighbour whose underlay route is tracked.
 struct FollowedNeighbour {

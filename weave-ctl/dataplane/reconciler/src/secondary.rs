@@ -15,7 +15,6 @@ use weave_container_net::secondary::{self, GuestInterface, OtherEnd};
 use weave_container_net::{docker_veth, gwbridge};
 use weave_dns_server::server::DnsServerHandle;
 use weave_host_net::bridge::is_port;
-use weave_host_net::identity::PortIdentity;
 use weave_host_net::marks::DeviceMark;
 use weave_host_net::weave_link::WeaveLink;
 use weave_netlink::NetError;
@@ -29,8 +28,9 @@ use weave_types::Now;
 use weave_types::address::IpNetwork;
 
 use self::owners::PortOwners;
-use crate::handle::SharedHost;
+use crate::admission::request::PendingInterface;
 use crate::overlays::Overlays;
+use crate::shared::SharedHost;
 
 /// Bounds of the interval at which all containers' interfaces are listed. Polling is needed because
 /// the host is not notified of an interface that has no port on the host.
@@ -46,15 +46,6 @@ const SOURCE_CHECK: ContainerFeature = ContainerFeature {
     effect: "source addresses on docker_gwbridge are not checked",
     advice: "fix the error above; the daemon keeps trying",
 };
-
-/// Interface that a runtime has made for a container, but not yet moved into it.
-#[derive(Debug)]
-pub struct PendingInterface {
-    /// Name that the container's end has on the host.
-    pub name: String,
-    /// Addresses that it will get.
-    pub identity: PortIdentity,
-}
 
 /// Secondary ports of this host.
 #[derive(Default)]
@@ -75,8 +66,7 @@ pub(crate) struct SecondaryPorts {
 /// Treats the error of a container or interface that no longer exists as success.
 fn unless_gone(result: Result<(), NetError>) -> Result<(), NetError> {
     match result {
-        Err(NetError::NoDevice(_)) => Ok(()),
-        Err(error) if error.errno() == Some(libc::ENODEV) => Ok(()),
+        Err(error) if error.is_gone() => Ok(()),
         result => result,
     }
 }
@@ -131,8 +121,7 @@ impl SecondaryPorts {
             self.list(host, overlays, nsid).await?;
         }
 
-        self.tell(host).await;
-        Ok(())
+        self.try_tell(host).await
     }
 
     /// Handles a notification about any device.
@@ -249,8 +238,7 @@ impl SecondaryPorts {
             result = result.and(self.list(host, overlays, nsid).await);
         }
 
-        self.tell(host).await;
-        result
+        result.and(self.try_tell(host).await)
     }
 
     /// Gives a port back to its runtime, unless its container has been attached again.
@@ -313,11 +301,7 @@ impl SecondaryPorts {
         interface: &Link,
     ) -> Result<(), NetError> {
         if !port.has_mark(DeviceMark::Secondary) || port.alias.is_none() {
-            // If the addresses cannot be read yet, adopt the port without them. The next scan tries
-            // again.
-            let identity = secondary::identity(&host.nl, nsid, interface)
-                .await
-                .unwrap_or_default();
+            let identity = secondary::identity(&host.nl, nsid, interface).await?;
             port = secondary::adopt(&host.nl, &port, identity).await?;
         }
 
@@ -338,7 +322,7 @@ impl SecondaryPorts {
         }
 
         let (info, secondary) = self.found.ports.entry(port.index).or_default();
-        *info = crate::ports::info(port);
+        *info = crate::port_info::info(port);
         if let (Some(master), None) = (port.master, &secondary.bridge) {
             secondary.bridge = host
                 .nl
@@ -391,21 +375,18 @@ impl SecondaryPorts {
         Ok(())
     }
 
+    /// Like [`Self::try_tell`], but leaves a failure to the next reconciliation.
     async fn tell(&mut self, host: &SharedHost) {
-        if let Err(error) = self.apply_owners(host).await {
-            // The next reconciliation tries again.
-            tracing::warn!(%error, "cannot find the owners of the other interfaces of containers");
+        if let Err(error) = self.try_tell(host).await {
+            tracing::warn!(%error, "the other interfaces of containers stay closed for now");
         }
+    }
 
+    /// Tells the node of the ports, which opens them, once their sources and the firewall are right.
+    async fn try_tell(&mut self, host: &SharedHost) -> Result<(), NetError> {
+        self.apply_owners(host).await?;
         if bridges(&self.told) != bridges(&self.found) {
-            match host.nl.links().await {
-                Ok(links) => host.firewall.adapt(&links),
-                // Don't tell the node, which would open the new ports without firewall rules. The
-                // next reconciliation tries again.
-                Err(error) => {
-                    return tracing::warn!(%error, "cannot adapt the firewall to the interfaces of containers");
-                }
-            }
+            host.firewall.adapt(&host.nl.links().await?);
         }
 
         if self.told != self.found {
@@ -416,5 +397,7 @@ impl SecondaryPorts {
                 )))
                 .await;
         }
+
+        Ok(())
     }
 }

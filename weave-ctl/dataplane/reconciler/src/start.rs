@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::Context as _;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
+use weave_api_types::Notice;
 use weave_common::NextHop;
 use weave_container_net::range_change::RangeChange;
 use weave_firewall::{expose, gateway, mesh_ports};
-use weave_host_net::marks::DeviceMark;
 use weave_host_net::watch::KernelWatcher;
 use weave_host_net::{bridge, ipv6};
 use weave_netlink::link::Link;
@@ -23,20 +23,22 @@ use weave_node_handle::NodeHandle;
 use weave_overlay::sleeve::has_aes_instructions;
 use weave_paths::mtu::Mtu;
 use weave_paths::sleeve::headers::SleeveHeaders;
+use weave_process::problems;
 use weave_store::Store;
 use weave_types::fallback::Fallback;
 use weave_types::name::ShortId;
 
-use crate::devices::set_guest_mtu;
+use crate::commands::{self, WorkerCommand, WorkerInbox};
+use crate::devices::{mark_encryption, set_guest_mtu};
 use crate::esp::EspManager;
 use crate::exposure::Exposure;
 use crate::firewall::Firewall;
 use crate::firewall::port_rules::PortRules;
-use crate::handle::SharedHost;
 use crate::overlays::Overlays;
-use crate::policy::KernelPolicy;
+use crate::policy::{KernelPolicy, PolicyHost};
 use crate::ports::Ports;
-use crate::worker::{Worker, WorkerCommand};
+use crate::shared::SharedHost;
+use crate::worker::Worker;
 use crate::{Config, HostHandle, PathDriver, RepairLog, TrafficRules, own_thread};
 
 const WORKER_PANICKED: &str = "the task for the host has panicked";
@@ -54,7 +56,7 @@ pub struct GuardedHost {
 /// Host with its devices, overlays and exposed addresses, whose tasks have not started.
 pub struct PreparedHost {
     handle: HostHandle,
-    commands: mpsc::UnboundedReceiver<WorkerCommand>,
+    commands: WorkerInbox,
     overlays: Overlays,
     esp: EspManager,
     paths: weave_paths::Config,
@@ -137,7 +139,8 @@ impl GuardedHost {
             .context("cannot keep the containers with network policy closed")?;
         let overlays = Overlays::start(&config, nl, node, short_id, mtu.bytes()).await?;
 
-        mark_encryption(nl, &config).await;
+        let bridge = nl.link(&config.options.weave_bridge).await?;
+        mark_encryption(nl, &bridge, &config).await?;
 
         if self
             .bridge
@@ -161,7 +164,7 @@ impl GuardedHost {
             store.save_exposed(&exposed)?;
         }
 
-        let (sender, commands) = mpsc::unbounded_channel();
+        let (worker, commands) = commands::queue();
         let exposure = Exposure::restore(nl, node, &config, &traffic_rules, store, exposed).await?;
         let shared = SharedHost {
             has_port_programs: overlays.programs().is_some(),
@@ -176,12 +179,13 @@ impl GuardedHost {
             listeners: Default::default(),
             allowed: Default::default(),
             links_changed: Default::default(),
-            commands: sender,
-            backlog: 0.into(),
         };
 
         Ok(PreparedHost {
-            handle: HostHandle(Arc::new(shared)),
+            handle: HostHandle {
+                host: Arc::new(shared),
+                worker,
+            },
             commands,
             overlays,
             esp,
@@ -236,23 +240,12 @@ impl GuardedHost {
         let change = RangeChange { old, new };
         if let Err(error) = change.apply(&self.nl, &config.options.weave_bridge).await {
             tracing::warn!(%error, "cannot change the IPv6 addresses of all containers");
+            let text = format!(
+                "some containers keep IPv6 addresses of the earlier range; restart them: {error}"
+            );
+            problems::set_notice("IPv6 range", Some(Notice::NotAttached(text)));
         }
         Ok(exposed)
-    }
-}
-
-/// Records on the bridge whether this host encrypts its traffic. A later launch that finds none of
-/// weave's files learns from this mark whether the host had a password.
-async fn mark_encryption(nl: &Netlink, config: &Config) {
-    let marked = async {
-        let bridge = nl.link(&config.options.weave_bridge).await?;
-        DeviceMark::Encrypted
-            .set(nl, &bridge, config.is_encrypted)
-            .await
-    };
-
-    if let Err(error) = marked.await {
-        tracing::warn!(%error, "the bridge's encryption mark was not updated");
     }
 }
 
@@ -383,8 +376,11 @@ impl PreparedHost {
         dns: Option<weave_dns_server::server::DnsServerHandle>,
         on_deleted: impl Fn(&str) + Send + Sync + 'static,
     ) -> anyhow::Result<(RunningHost, PathDriver)> {
-        let host = &self.handle.0;
-        let driver = PathDriver::new(Arc::clone(host), &self.overlays)?;
+        let HostHandle {
+            host,
+            worker: queue,
+        } = &self.handle;
+        let driver = PathDriver::new(Arc::clone(host), queue.clone(), &self.overlays)?;
         let watcher = KernelWatcher::open(host.nl.ns()).await?;
 
         let mtu = self.paths.mtu.bytes();
@@ -400,23 +396,7 @@ impl PreparedHost {
         );
         worker.start().await;
 
-        let mut others = JoinSet::new();
-        others.spawn(crate::firewall::follow(Arc::clone(host)));
-        others.spawn(crate::firewall::repair(Arc::clone(host)));
-        others.spawn(crate::isolation::follow(Arc::clone(host)));
-        others.spawn(crate::exposure::follow_networks(Arc::clone(host)));
-        others.spawn(crate::host_resolver::keep_updated(Arc::clone(host)));
-        others.spawn(crate::multicast::follow(Arc::clone(host)));
-        others.spawn(crate::policy::run(Arc::clone(host), dns));
-        let directory = host.config.policy.dir.clone();
-        others.spawn(crate::policy::directory::watch(
-            directory,
-            host.node.clone(),
-        ));
-        if host.config.ipv6.is_some() && host.config.traffic.dns.is_some() {
-            others.spawn(crate::dns::watch_ipv6_addresses(Arc::clone(host)));
-        }
-
+        let others = spawn_tasks(&self.handle, dns);
         let worker = own_thread::spawn("reconciler", worker.run(watcher, self.commands))?;
         let running = RunningHost {
             handle: self.handle,
@@ -425,6 +405,44 @@ impl PreparedHost {
         };
         Ok((running, driver))
     }
+}
+
+/// Starts all tasks of the host but the worker.
+fn spawn_tasks(
+    HostHandle { host, worker }: &HostHandle,
+    dns: Option<weave_dns_server::server::DnsServerHandle>,
+) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(crate::firewall_tasks::follow(Arc::clone(host)));
+    tasks.spawn(crate::firewall_tasks::repair(Arc::clone(host)));
+    tasks.spawn(worker.clone().follow_networks(host.node.clone()));
+    tasks.spawn(Arc::clone(host).keep_resolver_updated());
+    tasks.spawn(crate::multicast::follow(Arc::clone(host)));
+    if host.config.ipv6.is_some() && host.config.traffic.dns.is_some() {
+        tasks.spawn(crate::dns::watch_ipv6_addresses(Arc::clone(host)));
+    }
+
+    let shared = Arc::clone(host);
+    tasks.spawn(async move { shared.exposure.follow_networks().await });
+
+    let directory = host.config.policy.dir.clone();
+    tasks.spawn(crate::policy::directory::watch(
+        directory,
+        host.node.clone(),
+    ));
+
+    let shared = Arc::clone(host);
+    tasks.spawn(async move {
+        let parts = PolicyHost {
+            config: &shared.config,
+            nl: &shared.nl,
+            node: &shared.node,
+            repairs: &shared.repairs,
+        };
+        crate::policy::run(&shared.policy, parts, shared.firewall.changes(), dns).await;
+    });
+
+    tasks
 }
 
 impl RunningHost {
@@ -445,7 +463,7 @@ impl RunningHost {
     /// Fails if the kernel refuses to stop.
     pub async fn stop(mut self, keeps_traffic: bool) -> anyhow::Result<()> {
         self.others.shutdown().await;
-        self.handle.0.send(WorkerCommand::Stop(keeps_traffic));
+        self.handle.worker.send(WorkerCommand::Stop(keeps_traffic));
         self.worker.await.context(WORKER_PANICKED)?
     }
 }

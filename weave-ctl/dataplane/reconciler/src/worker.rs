@@ -9,12 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use weave_api_types::Report;
 use weave_container_net::docker_veth;
 use weave_host_net::bridge::is_port;
@@ -27,7 +26,8 @@ use weave_netlink::link::{Link, container_bridges};
 use weave_netlink::{NetError, underlay};
 use weave_node::policy::{PolicyInput, PolicyOutput};
 use weave_node::{AddressUse, NodeInput, NodeReport};
-use weave_overlay::fastdp::datapath::{Datapath, DatapathError};
+use weave_os::channel::SendOrDiscard as _;
+use weave_overlay::fastdp::datapath::Datapath;
 use weave_overlay::fastdp::esp::GRACE;
 use weave_paths::{KernelCommand, NewPath, PathInput, SessionId, VxlanProtection};
 use weave_policy::world::EgressExemption;
@@ -35,21 +35,24 @@ use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::next_multiple;
 
+use crate::Repairs;
+use crate::admission::request::{Admission, AdmissionResult};
+use crate::admission::{AdmissionContext, Admissions};
+use crate::commands::{WorkerCommand, WorkerInbox};
 use crate::devices::BridgeState;
-use crate::driver::NewTables;
 use crate::drops::DropHistory;
 use crate::esp::EspManager;
 use crate::external::ExternalSubnets;
 use crate::failures::HostFailures;
 use crate::gateways::{GatewayContext, Gateways};
-use crate::handle::SharedHost;
 use crate::overlays::Overlays;
 use crate::ports::{Ports, polling_interval};
 use crate::repairs::REPAIR_LIMIT;
+use crate::report::ReadFailures;
 use crate::routes::Routes;
-use crate::secondary::{PendingInterface, SecondaryPorts};
+use crate::secondary::SecondaryPorts;
+use crate::shared::SharedHost;
 use crate::tunnels::table::TunnelOwner;
-use crate::{PortDownGuard, Repairs};
 
 /// Maximum number of kernel notifications that are handled in a row, before commands get a turn.
 const MAX_CHANGES: usize = 64;
@@ -77,42 +80,6 @@ const RESOLVE: Duration = Duration::from_secs(60);
 
 /// Device to which kube-proxy in IPVS mode assigns the addresses of Kubernetes Services.
 const IPVS_DEVICE: &str = "kube-ipvs0";
-
-/// Work for the worker.
-pub(crate) enum WorkerCommand {
-    Kernel(Box<KernelCommand>),
-    Tables(NewTables),
-    Policy(PolicyOutput),
-    Admit(
-        Box<Link>,
-        oneshot::Sender<Result<PortDownGuard, DatapathError>>,
-    ),
-    AdoptSecondary(
-        Box<Link>,
-        Vec<PendingInterface>,
-        oneshot::Sender<Result<(), NetError>>,
-    ),
-    ReleaseSecondary(Box<Link>, oneshot::Sender<Result<(), NetError>>),
-    /// Applies the node's table of networks, which is complete.
-    Networks,
-    /// As [`Self::Networks`], and answers whether the port with this interface index is isolated.
-    Isolate(u32, oneshot::Sender<anyhow::Result<()>>),
-    /// As [`Self::Networks`], and answers with Docker's bridge once that works as the gateway with
-    /// this address.
-    OpenGateway(Cidr, oneshot::Sender<anyhow::Result<Link>>),
-    /// Applies the latest list of addresses that each host may use. Sending this through the
-    /// command queue ensures that it takes effect before any later tables and ports that depend on
-    /// it.
-    Allowed,
-    AddressUse(AddressUse),
-    GiveUpLease(oneshot::Sender<anyhow::Result<()>>),
-    /// Answers whether this host can isolate named networks from each other, and if not, why.
-    CheckIsolation(oneshot::Sender<Result<(), String>>),
-    Settle(oneshot::Sender<()>),
-    Report(Arc<NodeReport>, oneshot::Sender<Report>),
-    /// Ends the worker. With `true`, the kernel keeps forwarding.
-    Stop(bool),
-}
 
 /// Deadlines of the periodic tasks.
 #[derive(Default)]
@@ -142,6 +109,7 @@ pub(crate) struct Worker {
     overlays: Overlays,
     devices: BridgeState,
     ports: Ports,
+    admissions: Admissions,
     secondary: SecondaryPorts,
     gateways: Gateways,
     routes: Routes,
@@ -178,6 +146,7 @@ impl Worker {
             overlays,
             devices: BridgeState::new(mtu),
             ports,
+            admissions: Admissions::default(),
             secondary: SecondaryPorts::new(dns.clone()),
             gateways: Gateways::default(),
             virtual_servers: Vec::new(),
@@ -200,10 +169,23 @@ impl Worker {
         self.started.elapsed()
     }
 
+    /// Returns the owner of the ports, with the parts that its actions change.
+    fn admissions(&mut self) -> (&mut Admissions, AdmissionContext<'_>) {
+        let context = AdmissionContext {
+            host: &self.host,
+            overlays: &mut self.overlays,
+            ports: &mut self.ports,
+            secondary: &mut self.secondary,
+        };
+        (&mut self.admissions, context)
+    }
+
     /// Adopts the host's existing network state, and reports it to the node.
     pub(crate) async fn start(&mut self) {
-        if let Some(until) = crate::lease::inherited(&mut self.overlays) {
-            self.host.node.tell(NodeInput::Lease(until)).await;
+        match crate::lease::inherited(&mut self.overlays) {
+            Ok(Some(until)) => self.host.node.tell(NodeInput::Lease(until)).await,
+            // An ephemeral host then asks for a new lease.
+            unknown => self.record_failure(unknown.map(drop)),
         }
         self.reconcile().await;
         self.on_addresses().await;
@@ -213,7 +195,7 @@ impl Worker {
     pub(crate) async fn run(
         mut self,
         mut watcher: KernelWatcher,
-        mut commands: mpsc::UnboundedReceiver<WorkerCommand>,
+        mut commands: WorkerInbox,
     ) -> anyhow::Result<()> {
         let mut listeners = self.host.listeners.subscribe();
         listeners.mark_changed();
@@ -222,7 +204,6 @@ impl Worker {
             let deadline = tokio::time::Instant::from_std(self.started + self.next_deadline());
             tokio::select! {
                 command = commands.recv() => {
-                    self.host.backlog.fetch_sub(1, Ordering::Relaxed);
                     // The sender may just have changed an interface that its command refers to, so
                     // process the kernel's pending notifications first.
                     if !matches!(command, Some(WorkerCommand::Kernel(_) | WorkerCommand::Tables(_) | WorkerCommand::Allowed)) {
@@ -236,6 +217,11 @@ impl Worker {
                             self.record_failure(done);
                         }
                     }
+                }
+                Some(step) = self.admissions.next_finished() => {
+                    let (admissions, mut context) = self.admissions();
+                    let done = admissions.on_finished(&mut context, step).await;
+                    self.record_failure(done.map_err(Into::into));
                 }
                 change = watcher.next() => {
                     self.on_change(change?).await;
@@ -281,27 +267,26 @@ impl Worker {
                     .set_free_sources(&host.config, &mut self.overlays, free);
             }
             WorkerCommand::Policy(output) => return self.forward_policy(output),
-            WorkerCommand::Admit(port, answer) => return self.admit_port(&port, answer).await,
-            WorkerCommand::AdoptSecondary(port, pending, answer) => drop(
-                answer.send(
-                    self.secondary
-                        .admit(host, &mut self.overlays, &port, pending)
-                        .await,
-                ),
-            ),
+            WorkerCommand::Admit(admission, answer) => {
+                return self.admit_port(*admission, answer).await;
+            }
+            WorkerCommand::Confine(confinement, answer) => {
+                let (admissions, mut context) = self.admissions();
+                admissions
+                    .confine(&mut context, *confinement, answer)
+                    .await?;
+            }
+            WorkerCommand::Reconcile(answer) => {
+                self.due.port_programs = now;
+                self.reconcile().await;
+                answer.send_or_discard(());
+            }
             WorkerCommand::ReleaseSecondary(port, answer) => {
-                drop(answer.send(self.secondary.release(host, &port).await))
+                answer.send_or_discard(self.secondary.release(host, &port).await)
             }
             WorkerCommand::Networks => return self.apply_networks(now).await,
             WorkerCommand::OpenGateway(gateway, answer) => {
-                drop(answer.send(self.open_gateway(gateway).await))
-            }
-            WorkerCommand::Isolate(ifindex, answer) => {
-                let isolated = self
-                    .ports
-                    .isolation
-                    .confirm(host, &mut self.overlays, ifindex);
-                drop(answer.send(isolated));
+                answer.send_or_discard(self.open_gateway(gateway).await)
             }
             WorkerCommand::Allowed => {
                 let allowed = host.allowed.borrow().clone();
@@ -313,20 +298,20 @@ impl Worker {
             WorkerCommand::GiveUpLease(answer) => {
                 self.ports.lease.give_up();
                 let written = self.ports.lease.write(&mut self.overlays);
-                drop(answer.send(written.and(self.ports.close_forbidden(host).await)));
+                answer.send_or_discard(written.and(self.close_forbidden().await));
             }
             WorkerCommand::CheckIsolation(answer) => {
                 self.overlays.load_port_programs(&host.config);
-                let _ = answer.send(
+                answer.send_or_discard(
                     self.overlays
                         .port_programs()
                         .map(drop)
                         .map_err(str::to_owned),
                 );
             }
-            WorkerCommand::Settle(answer) => drop(answer.send(())),
+            WorkerCommand::Settle(answer) => answer.send_or_discard(()),
             WorkerCommand::Report(report, answer) => {
-                let _ = answer.send(self.complete_report(&report, now));
+                answer.send_or_discard(self.complete_report(&report, now));
             }
             WorkerCommand::Stop(_) => {}
         }
@@ -351,23 +336,55 @@ impl Worker {
         Ok(())
     }
 
-    /// Admits a container's port, and updates the gateways' routes if the port was adopted from one
-    /// of Docker's bridges. `answer` receives the result of the admission only.
+    /// Passes a request on to the owner of the ports. A port from one of Docker's bridges also needs
+    /// the gateways' routes, which are written while its admission waits for network policy.
     async fn admit_port(
         &mut self,
-        port: &Link,
-        answer: oneshot::Sender<Result<PortDownGuard, DatapathError>>,
+        admission: Admission,
+        answer: oneshot::Sender<AdmissionResult>,
     ) -> anyhow::Result<()> {
-        let host = &self.host;
-        let admitted = self.ports.admit(host, &mut self.overlays, port).await;
-        let routed = if docker_veth::is_adopted(&port.name) {
-            self.gateways.route(host).await
-        } else {
-            Ok(())
-        };
+        let (ifindex, is_from_runtime) = (admission.port, admission.labelling.is_some());
 
-        drop(answer.send(admitted));
-        routed
+        let (admissions, mut context) = self.admissions();
+        admissions.admit(&mut context, admission, answer).await?;
+
+        if is_from_runtime
+            && let Some(port) = self.host.nl.link_by_index(ifindex).await?
+            && docker_veth::is_adopted(&port.name)
+        {
+            self.gateways.route(&self.host).await?;
+        }
+        Ok(())
+    }
+
+    /// Tells the owner of the ports their state, so that it closes and opens them as needed.
+    async fn review_ports(&mut self) -> Result<(), NetError> {
+        let links = self.host.nl.links().await?;
+        let bridge = links
+            .iter()
+            .find(|link| Some(link.index) == self.devices.bridge());
+
+        let (admissions, mut context) = self.admissions();
+        admissions.review(&mut context, bridge, &links).await
+    }
+
+    /// Lets the first admissions begin, once the node has reported its networks and the lease.
+    async fn begin_admissions(&mut self) -> anyhow::Result<()> {
+        if self.admissions.awaits_review(&self.ports) {
+            self.review_ports().await?;
+        }
+        Ok(())
+    }
+
+    /// Closes the ports whose addresses this ephemeral host may no longer use, and removes such
+    /// addresses from the bridge.
+    async fn close_forbidden(&mut self) -> anyhow::Result<()> {
+        self.review_ports().await?;
+
+        if let Some(allowed) = self.ports.lease.allowed() {
+            self.host.exposure.follow_lease(allowed.clone()).await?;
+        }
+        Ok(())
     }
 
     /// Updates isolation, gateways and reserved subnets to match the node's table of networks.
@@ -380,7 +397,11 @@ impl Worker {
 
         self.external.set(now, self.host.node.networks());
         let connected = self.reconcile_gateways().await;
-        refreshed.and(connected).and(self.reserve_subnets().await)
+        let begun = self.begin_admissions().await;
+        refreshed
+            .and(connected)
+            .and(begun)
+            .and(self.reserve_subnets().await)
     }
 
     /// Applies a change of the addresses that this host's containers may use.
@@ -389,26 +410,38 @@ impl Worker {
         // to send from an address that this host no longer owns.
         if self.ports.lease.set(allowed) {
             self.due.reconcile = now;
-            self.ports.close_forbidden(&self.host).await?;
+            self.close_forbidden().await?;
         }
-        self.ports.lease.write(&mut self.overlays)
+        self.ports.lease.write(&mut self.overlays)?;
+        self.begin_admissions().await
     }
 
     /// Adds the state of the data path to the node's report.
     fn complete_report(&mut self, node: &NodeReport, now: Now) -> Report {
         let host = &self.host;
         let veth = self.devices.reason_for_veth(&host.config, &self.overlays);
-        let refusals = crate::report::refusals(node, &self.overlays, &self.ports);
+        let mut unread = ReadFailures::default();
+        let refusals = crate::report::refusals(node, &self.overlays, &self.ports, &mut unread);
         let allowed = host.allowed.borrow().clone();
         let networks = host.node.networks();
-        let unallowed = allowed
-            .map(|allowed| crate::report::unallowed(node, &self.overlays, &allowed, &networks));
+        let unallowed = allowed.map(|allowed| {
+            crate::report::unallowed(node, &self.overlays, &allowed, &networks, &mut unread)
+        });
 
-        let mut report =
-            crate::report::complete(node, &host.config, now, &self.overlays, &self.routes, veth);
+        let mut report = crate::report::complete(
+            node,
+            &host.config,
+            now,
+            &self.overlays,
+            &self.routes,
+            veth,
+            &mut unread,
+        );
         report.fast_datapath.get_or_insert_default().refusals = refusals;
         if let Some(process) = &mut report.process {
-            process.problems.extend(self.failures.current());
+            process
+                .problems
+                .extend(self.failures.current().chain(unread.first()));
         }
 
         report.unallowed = unallowed.unwrap_or_default();
@@ -541,6 +574,10 @@ impl Worker {
                 if docker_veth::is_adopted(&name) {
                     self.route_gateways().await;
                 }
+
+                let (admissions, mut context) = self.admissions();
+                let ended = admissions.on_deleted(&mut context, index).await;
+                self.record_failure(ended.map_err(Into::into));
             }
             KernelChange::Link(link) if is_port(&link.name) => {
                 let bridge = self.devices.bridge();
@@ -587,6 +624,11 @@ impl Worker {
 
     /// Tells the node and the DNS server the addresses of this host.
     async fn on_addresses(&mut self) {
+        let told = self.tell_addresses().await;
+        self.record_failure(told.context("cannot list the addresses of this host"));
+    }
+
+    async fn tell_addresses(&mut self) -> Result<(), NetError> {
         let SharedHost {
             config, nl, node, ..
         } = &*self.host;
@@ -594,14 +636,9 @@ impl Worker {
         if let Some(dns) = &self.dns {
             crate::dns::update_addresses(dns, config, nl).await;
         }
-        let all = match underlay::addresses(nl).await {
-            Ok(all) => all,
-            // Skipping this update is harmless: the next change triggers another check, and TCP
-            // detects the loss of an address by itself.
-            Err(error) => return tracing::warn!(%error, "cannot list the addresses of this host"),
-        };
+        let all = underlay::addresses(nl).await?;
+        let links = nl.links().await?;
 
-        let links = nl.links().await.unwrap_or_default();
         let bridges =
             container_bridges(&links, &config.options.docker_bridge).map(|bridge| bridge.index);
         let internal: BTreeSet<u32> = bridges.chain(self.devices.bridge()).collect();
@@ -645,6 +682,7 @@ impl Worker {
         node.tell(NodeInput::HostAddresses(self.addresses.clone()))
             .await;
         self.tell_exemptions().await;
+        Ok(())
     }
 
     /// Tells the node which destinations on this host need no egress rule.
@@ -696,11 +734,14 @@ impl Worker {
         }
 
         if take_due(&mut self.due.maps, now, CHECK_MAPS) {
-            self.overlays.check_maps(now);
+            let checked = self.overlays.check_maps(now);
+            self.record_failure(checked);
         }
 
         if take_due(&mut self.due.clock, now, CLOCK_STEP) {
-            for (overlay, counters) in crate::report::counters(&self.overlays) {
+            // A report reads the counters too, and shows a failure.
+            let mut unread = ReadFailures::default();
+            for (overlay, counters) in crate::report::counters(&self.overlays, &mut unread) {
                 self.drops.sample(now, overlay, counters);
             }
             if let Some(datapath) = self.overlays.programs_mut() {
@@ -776,6 +817,9 @@ impl Worker {
         if let Err(error) = self.repair_devices(now, &mut repairs).await {
             repairs.add("devices", "the state of the network", Err(error));
         }
+
+        let reviewed = self.review_ports().await;
+        self.record_failure(reviewed.map_err(Into::into));
 
         let isolated = self
             .ports
@@ -871,18 +915,11 @@ impl Worker {
             .repair_device(&host.nl, overlays, &links, repairs)
             .await;
 
-        if is_first_check {
-            self.ports.inherit(&links);
-        }
-        self.ports
-            .repair(host, overlays, now, &bridge, &links, repairs)
-            .await;
-        if let Some(at) = self.ports.next_deadline() {
-            self.due.reconcile = self.due.reconcile.min(at);
-        }
-
         if is_first_check || !repairs.is_empty() {
             links = host.nl.links().await?;
+        }
+        if is_first_check {
+            self.admissions.inherit(&links);
         }
 
         // Scan the secondary ports first, because the node treats the first scan of the weave ports
@@ -904,8 +941,7 @@ impl Worker {
             repairs.add("container", fault, Ok::<_, NetError>(()));
         }
 
-        chosen
-            .and(adopted)
-            .and(overlays.limit_gso(&host.nl, &links).await)
+        let limited = overlays.limit_gso(&host.nl, &links).await;
+        chosen.and(adopted).and(limited)
     }
 }

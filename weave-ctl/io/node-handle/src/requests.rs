@@ -594,27 +594,17 @@ impl NodeHandle {
             .await
     }
 
-    /// Assigns policy labels to a container's port, and waits until the rules that select those
-    /// labels are enforced. Returns warnings.
+    /// Assigns policy labels to a container's port, or with `None` keeps those that it has, and
+    /// waits until its rules are enforced. Returns warnings.
     ///
     /// # Errors
     /// If the rules cannot be enforced, so that the container must not be attached.
     pub async fn admit_port(
         &self,
         ifindex: u32,
-        labels: Labelling,
+        labels: Option<Labelling>,
     ) -> Result<Vec<String>, RequestError> {
         self.ask(NodeRequest::Policy(PolicyRequest::Admit(ifindex, labels)))
-            .await
-    }
-
-    /// Waits until a container's policy rules are also enforced on its secondary interfaces.
-    /// `ifindex` identifies the container by its primary port. Returns warnings.
-    ///
-    /// # Errors
-    /// If they cannot be enforced, or the daemon is stopping.
-    pub async fn admit_secondary_ports(&self, ifindex: u32) -> Result<Vec<String>, RequestError> {
-        self.ask(NodeRequest::Policy(PolicyRequest::AdmitSecondary(ifindex)))
             .await
     }
 

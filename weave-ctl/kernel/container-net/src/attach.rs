@@ -1,8 +1,8 @@
 //! Attaches a container to the bridge with a pair of interfaces (control.md 4.5).
 //!
-//! [`attach`] takes an [`AttachRequest`], creates the pair if it is missing, and adds any missing
-//! addresses and routes. Before the container can use a new address, the permitted addresses are
-//! recorded on its bridge port, and the caller gets a chance to reject the port.
+//! [`prepare`] takes an [`AttachRequest`], creates the pair if it is missing, and records the
+//! permitted addresses on its bridge port. The caller then has the port's rules enforced, which
+//! opens it. Only afterwards does [`PreparedPair::configure`] add the addresses and routes.
 
 use std::os::fd::AsFd;
 use std::os::fd::AsRawFd;
@@ -12,7 +12,6 @@ use netlink_packet_route::link::LinkAttribute;
 use rtnetlink::LinkUnspec;
 use serde::{Deserialize, Serialize};
 use weave_firewall::multicast;
-use weave_host_net::bandwidth::{self, BandwidthLimits};
 use weave_host_net::bridge::{self, HOST_END};
 use weave_host_net::identity::PortIdentity;
 use weave_host_net::weave_link::WeaveLink;
@@ -67,7 +66,7 @@ impl Default for Interface {
     }
 }
 
-/// Parameters of [`attach`].
+/// Parameters of [`prepare`].
 #[derive(Clone, Debug)]
 pub struct AttachRequest<'a> {
     /// Network namespace of the container.
@@ -83,83 +82,64 @@ pub struct AttachRequest<'a> {
     pub bridge: &'a str,
     /// Whether to route 224.0.0.0/4 through the interface.
     pub multicast_route: bool,
-    /// Bandwidth limits.
-    pub limits: BandwidthLimits,
     /// Source addresses that the container may use besides its own.
     pub sources: Sources,
 }
 
-/// Attaches a container to the bridge. Repeating the call is harmless.
-///
-/// `admit` is called with the container's port before the container can use its new addresses. If
-/// it returns an error, the attachment fails.
+/// A container's pair whose port permits the new addresses, which the container doesn't have yet.
+pub struct PreparedPair<'a> {
+    nl: &'a Netlink,
+    guest: Netlink,
+    request: &'a AttachRequest<'a>,
+    ends: ContainerPair,
+    plan: AddressPlan,
+    /// Whether the pair was created for this request.
+    is_new: bool,
+}
+
+/// Begins to attach a container to the bridge. Repeating the call is harmless. A new port is down
+/// and unfinished, and the caller has to delete it if it cannot be opened.
 ///
 /// # Errors
 /// If the bridge is missing or the kernel refuses a change. A pair created by this call is removed
 /// again.
-pub async fn attach<E: From<NetError>, F: Future<Output = Result<(), E>>>(
-    nl: &Netlink,
-    request: &AttachRequest<'_>,
-    admit: impl FnOnce(Link) -> F,
-) -> Result<(), E> {
+pub async fn prepare<'a>(
+    nl: &'a Netlink,
+    request: &'a AttachRequest<'a>,
+) -> Result<PreparedPair<'a>, NetError> {
     check_name(&request.interface.name)?;
     let bridge = bridge::find(nl, request.bridge).await?;
     let guest = Netlink::open(request.ns).await?;
 
-    let found = ContainerPair::find(nl, &guest, request.port).await?;
-    let created = found.is_none();
-    if created {
-        create_pair(nl, request, &bridge).await?;
+    if let Some(ends) = ContainerPair::find(nl, &guest, request.port).await? {
+        return PreparedPair::of_existing(nl, guest, request, &bridge, ends).await;
     }
 
-    let configured = async {
-        let pair = match found {
-            Some(pair) => pair,
-            None => ContainerPair {
-                host: nl.link(request.port).await?,
-                guest: guest.link(&request.interface.name).await?,
-            },
-        };
-        configure(nl, &guest, request, &bridge, &pair, created, admit).await
-    };
-    let result = configured.await;
-
-    if result.is_err()
-        && created
-        && let Ok(link) = nl.link(request.port).await
-    {
-        // Delete the half-configured pair, but report the original error even if that fails.
-        let _ = nl.delete(&link).await;
+    create_pair(nl, request, &bridge).await?;
+    let host = nl.link(request.port).await?;
+    let prepared = PreparedPair::of_new(nl, guest, request, &bridge, host.clone()).await;
+    if prepared.is_err() {
+        pair::discard(nl, &host).await;
     }
 
-    result
+    prepared
 }
 
-/// Works like [`attach`], but never creates a pair. This is for pairs that a container runtime
+/// Works like [`prepare`], but never creates a pair. This is for pairs that a container runtime
 /// owns.
 ///
 /// # Errors
-/// [`NetError::NotAttached`] if the container end is missing, or disappears during the call.
-/// Otherwise fails like [`attach`].
-pub async fn reconfigure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
-    nl: &Netlink,
-    request: &AttachRequest<'_>,
-    admit: impl FnOnce(Link) -> F,
-) -> Result<(), E> {
+/// [`NetError::NotAttached`] if the container end is missing. Otherwise fails like [`prepare`].
+pub async fn prepare_existing<'a>(
+    nl: &'a Netlink,
+    request: &'a AttachRequest<'a>,
+) -> Result<PreparedPair<'a>, NetError> {
     let bridge = bridge::find(nl, request.bridge).await?;
     let guest = Netlink::open(request.ns).await?;
     let found = ContainerPair::find(nl, &guest, request.port).await?;
-    let pair = found.ok_or(NetError::NotAttached)?;
+    let ends = found.ok_or(NetError::NotAttached)?;
 
-    let result = configure(nl, &guest, request, &bridge, &pair, false, admit).await;
-    if result.is_err()
-        && ContainerPair::find(nl, &guest, request.port)
-            .await?
-            .is_none()
-    {
-        return Err(NetError::NotAttached.into());
-    }
-    result
+    PreparedPair::of_existing(nl, guest, request, &bridge, ends).await
 }
 
 /// Both ends of the pair of a container.
@@ -228,76 +208,168 @@ impl AddressPlan {
     }
 }
 
-/// Configures both ends of the pair and adds the missing addresses and routes. `created` is true if
-/// the caller has just created the pair.
-async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
-    nl: &Netlink,
-    guest: &Netlink,
-    request: &AttachRequest<'_>,
-    bridge: &Link,
-    ends: &ContainerPair,
-    created: bool,
-    admit: impl FnOnce(Link) -> F,
-) -> Result<(), E> {
-    let ContainerPair { host, guest: link } = ends;
-    let range = if ipv6::is_mtu_sufficient(request.interface.mtu) {
-        ipv6::range_of(bridge)
-    } else {
-        None
-    };
-    let addrs = &ipv6::complete(range, &request.addrs);
-
-    if created {
-        prepare_new_pair(nl, guest, ends, request, addrs).await?;
+impl AttachRequest<'_> {
+    /// Returns the addresses to add, with the IPv6 addresses that they imply on this bridge.
+    fn all_addresses(&self, bridge: &Link) -> Vec<IpNetwork> {
+        let range = ipv6::range_of(bridge).filter(|_| ipv6::is_mtu_sufficient(self.interface.mtu));
+        ipv6::complete(range, &self.addrs)
     }
-    bandwidth::set(nl, host, request.limits).await?;
+}
 
-    let present = if created {
-        Vec::new()
-    } else {
-        guest.all_addresses_in(None, link.index).await?
-    };
-    let mut plan = AddressPlan::new(present, addrs);
-    let port = store_identity(nl, ends, request, addrs, &mut plan, created).await?;
-    admit(port).await?;
-    let AddressPlan { current, added } = plan;
+impl<'a> PreparedPair<'a> {
+    async fn of_new(
+        nl: &'a Netlink,
+        guest: Netlink,
+        request: &'a AttachRequest<'a>,
+        bridge: &Link,
+        host: Link,
+    ) -> Result<Self, NetError> {
+        let ends = ContainerPair {
+            host,
+            guest: guest.link(&request.interface.name).await?,
+        };
+        let addrs = request.all_addresses(bridge);
+        prepare_new_pair(nl, &guest, &ends, request, &addrs).await?;
 
-    if request.interface.multicast_filter && (created || !added.is_empty()) {
-        multicast::accept_only_from(guest.ns(), &link.name, &current).await;
+        let pair = Self {
+            plan: AddressPlan::new(Vec::new(), &addrs),
+            is_new: true,
+            nl,
+            guest,
+            request,
+            ends,
+        };
+        pair.with_identity(&addrs).await
     }
 
-    if created {
-        nl.set_up(host).await?;
-        for address in &added {
-            guest.add_address(link, *address).await?;
+    async fn of_existing(
+        nl: &'a Netlink,
+        guest: Netlink,
+        request: &'a AttachRequest<'a>,
+        bridge: &Link,
+        ends: ContainerPair,
+    ) -> Result<Self, NetError> {
+        let addrs = request.all_addresses(bridge);
+        let present = guest.all_addresses_in(None, ends.guest.index).await?;
+
+        let pair = Self {
+            plan: AddressPlan::new(present, &addrs),
+            is_new: false,
+            nl,
+            guest,
+            request,
+            ends,
+        };
+        pair.with_identity(&addrs).await
+    }
+
+    /// Records on the host end which source addresses the container may use. Addresses that are not
+    /// permitted are dropped from the plan.
+    async fn with_identity(mut self, addrs: &[IpNetwork]) -> Result<Self, NetError> {
+        let Self {
+            nl,
+            request,
+            ends,
+            plan,
+            is_new,
+            ..
+        } = &mut self;
+
+        let known = ends.host.identity();
+        let identity = match &known {
+            // Permit only stored and requested addresses. The container has added any others itself.
+            Some(known) => known.with(addrs.iter().map(IpNetwork::ip)),
+            None => PortIdentity::new(
+                ends.guest.mac.unwrap_or_default(),
+                plan.current.iter().map(IpNetwork::ip),
+            )
+            .seen_as(request.interface.substitute_mac),
+        };
+        let identity = identity.allowing(request.sources.clone());
+        plan.current.retain(|address| identity.has(address.ip()));
+
+        // Ports that Weave Net has created have no stored identity. Leave such a port unrestricted
+        // unless the request adds an address or allows additional sources.
+        let is_unrestricted = known.is_none()
+            && !*is_new
+            && plan.added.is_empty()
+            && request.sources == Sources::None;
+        if !is_unrestricted && known.as_ref() != Some(&identity) {
+            identity.write(nl, ends.host.index).await?;
         }
-    } else {
-        ipv6::add(guest, link, &added).await?;
-    }
-    guest.set_up(link).await?;
 
-    if !added.is_empty() {
-        if created {
-            wait_until_forwarding(nl, host).await?;
+        Ok(self)
+    }
+
+    /// Returns the host end, as it was before this request.
+    #[must_use]
+    pub fn port(&self) -> &Link {
+        &self.ends.host
+    }
+
+    /// Gives the container its missing addresses and routes, and finishes a new port.
+    ///
+    /// # Errors
+    /// [`NetError::NotAttached`] if the pair has disappeared. Also fails if the kernel refuses. A
+    /// new pair is then removed again.
+    pub async fn configure(&self) -> Result<(), NetError> {
+        let Err(error) = self.add_addresses_and_routes().await else {
+            return Ok(());
+        };
+
+        let found = ContainerPair::find(self.nl, &self.guest, self.request.port).await?;
+        let ends = found.ok_or(NetError::NotAttached)?;
+        if self.is_new {
+            pair::discard(self.nl, &ends.host).await;
         }
-        let addresses = added.iter().map(IpNetwork::ip).collect();
-        arp::announce(guest.ns(), link, addresses).await?;
+        Err(error)
     }
 
-    if created {
-        add_routes(guest, link, &request.interface.routes, &added).await?;
-        wait_until_ipv6_is_active(guest, &added).await?;
-    }
-    if request.multicast_route {
-        // Add this route last: programs that wait for the network take it as the sign of readiness.
-        routes::add(guest, link, Route::MULTICAST).await?;
-    }
+    async fn add_addresses_and_routes(&self) -> Result<(), NetError> {
+        let Self {
+            nl, guest, request, ..
+        } = self;
+        let ContainerPair { host, guest: link } = &self.ends;
+        let AddressPlan { current, added } = &self.plan;
 
-    if created {
-        pair::finish(nl, host).await?;
-    }
+        if request.interface.multicast_filter && (self.is_new || !added.is_empty()) {
+            multicast::accept_only_from(guest.ns(), &link.name, current).await;
+        }
 
-    Ok(())
+        if self.is_new {
+            for address in added {
+                guest.add_address(link, *address).await?;
+            }
+        } else {
+            ipv6::add(guest, link, added).await?;
+        }
+        #[expect(clippy::disallowed_methods, reason = "the container's own end")]
+        guest.set_up(link).await?;
+
+        if !added.is_empty() {
+            if self.is_new {
+                wait_until_forwarding(nl, host).await?;
+            }
+            let addresses = added.iter().map(IpNetwork::ip).collect();
+            arp::announce(guest.ns(), link, addresses).await?;
+        }
+
+        if self.is_new {
+            add_routes(guest, link, &request.interface.routes, added).await?;
+            wait_until_ipv6_is_active(guest, added).await?;
+        }
+        if request.multicast_route {
+            // Add this route last: programs that wait for the network take it as the sign of
+            // readiness.
+            routes::add(guest, link, Route::MULTICAST).await?;
+        }
+
+        if self.is_new {
+            pair::finish(nl, host).await?;
+        }
+
+        Ok(())
+    }
 }
 
 /// Applies the settings that a pair needs only once, right after its creation.
@@ -317,46 +389,6 @@ async fn prepare_new_pair(
     }
 
     bridge::set_hairpin(nl, &ends.host, request.interface.hairpin).await
-}
-
-/// Records on the host end which source addresses the container may use, and returns an updated
-/// snapshot of that port. Addresses that are not permitted are dropped from `plan.current`.
-async fn store_identity(
-    nl: &Netlink,
-    ends: &ContainerPair,
-    request: &AttachRequest<'_>,
-    addrs: &[IpNetwork],
-    plan: &mut AddressPlan,
-    created: bool,
-) -> Result<Link, NetError> {
-    let known = ends.host.identity();
-    let identity = match &known {
-        // Permit only stored and requested addresses. The container has added any others itself.
-        Some(known) => known.with(addrs.iter().map(IpNetwork::ip)),
-        None => PortIdentity::new(
-            ends.guest.mac.unwrap_or_default(),
-            plan.current.iter().map(IpNetwork::ip),
-        )
-        .seen_as(request.interface.substitute_mac),
-    };
-    let identity = identity.allowing(request.sources.clone());
-    plan.current.retain(|address| identity.has(address.ip()));
-
-    // Ports that Weave Net has created have no stored identity. Leave such a port unrestricted
-    // unless the request adds an address or allows additional sources.
-    let is_unrestricted =
-        known.is_none() && !created && plan.added.is_empty() && request.sources == Sources::None;
-    if !is_unrestricted && known.as_ref() != Some(&identity) {
-        identity.write(nl, ends.host.index).await?;
-    }
-
-    let mut port = ends.host.clone();
-    if is_unrestricted {
-        port.alias = None;
-    } else {
-        identity.apply_to(&mut port);
-    }
-    Ok(port)
 }
 
 /// Waits until a new port is in the state "forwarding". Before that, the bridge would drop the

@@ -10,6 +10,7 @@ use weave_netlink::netns::{NAME_DIRS, NetnsId, path_of_pid};
 
 use crate::ContainerError;
 use weave_netlink::{NetError, Netns};
+use weave_os::file::IfFound as _;
 
 use crate::namespaces;
 
@@ -46,8 +47,9 @@ impl Container {
         const MAX_BYTES: u64 = 4 << 20;
 
         let path = format!("/etc/{file}");
-        let name = namespaces::name_of(self.ns.id());
-        if let Some(Ok(text)) = name.map(|name| read(format!("/etc/netns/{name}/{file}"))) {
+        if let Some(name) = namespaces::name_of(self.ns.id()).map_err(std::io::Error::other)?
+            && let Some(text) = read(format!("/etc/netns/{name}/{file}")).if_found()?
+        {
             return Ok(text);
         }
         let Some(pid) = self.pid else {
@@ -87,6 +89,17 @@ impl Container {
         }
     }
 
+    /// Describes a namespace by the name or path at which it was opened.
+    pub(super) fn of_name(name: &str, ns: Netns) -> Self {
+        Self {
+            id: netns_id_text(name),
+            display: format!("netns:{name}"),
+            path: Path::new(NAME_DIRS[0]).join(name).display().to_string(),
+            ns,
+            pid: None,
+        }
+    }
+
     /// Returns the name for the host end of a new interface. It ends with the process ID, as in
     /// Weave Net, or with seven digits that are constant during the lifetime of the namespace.
     #[must_use]
@@ -114,7 +127,8 @@ impl Container {
 /// If the text has one of these prefixes, but names no accessible namespace or process.
 pub fn resolve(text: &str) -> Option<Result<Container, ContainerError>> {
     if let Some(name) = text.strip_prefix("netns:") {
-        return Some(from_netns(text, name));
+        let opened = open_netns(name).map_err(ContainerError::from);
+        return Some(opened.map(|ns| Container::of_name(name, ns)));
     }
     text.strip_prefix("pid:").map(from_pid)
 }
@@ -124,17 +138,15 @@ pub fn resolve(text: &str) -> Option<Result<Container, ContainerError>> {
 /// # Errors
 /// If the process has ended, or if that process ID belongs to another process on this host.
 pub fn from_engine(display: &str, id: String, pid: u32) -> Result<Container, ContainerError> {
-    let ns = Netns::of_pid(pid).map_err(|error| match &error {
-        NetError::NoNamespace { source, .. } if is_exhausted(source.raw_os_error()) => error.into(),
-        _ => ContainerError::Died(display.to_owned()),
-    })?;
+    let ns = namespaces::if_present(Netns::of_pid(pid))?;
+    let ns = ns.ok_or_else(|| ContainerError::Died(display.to_owned()))?;
     let container = Container {
         display: display.chars().take(12).collect(),
         ..Container::of_process(pid, id, ns)
     };
 
     // Checked after the namespace was opened, so that a reused process ID is detected.
-    if namespaces::belongs_to(pid, &container.id) {
+    if namespaces::belongs_to(pid, &container.id)? {
         return Ok(container);
     }
     Err(ContainerError::OtherHost {
@@ -149,13 +161,7 @@ pub fn from_engine(display: &str, id: String, pid: u32) -> Result<Container, Con
 /// If that cannot be told now.
 pub fn is_gone(id: &str) -> Result<bool, NetError> {
     let name = id.strip_prefix("netns:").unwrap_or(id);
-    match open_netns(name) {
-        Ok(_) => Ok(false),
-        Err(NetError::NoNamespace { source, .. }) if !is_exhausted(source.raw_os_error()) => {
-            Ok(true)
-        }
-        Err(error) => Err(error),
-    }
+    Ok(namespaces::if_present(open_netns(name))?.is_none())
 }
 
 fn open_netns(name: &str) -> Result<Netns, NetError> {
@@ -164,23 +170,6 @@ fn open_netns(name: &str) -> Result<Netns, NetError> {
     } else {
         Netns::named(name)
     }
-}
-
-/// Returns whether an error number means that descriptors or memory have run out.
-fn is_exhausted(code: Option<i32>) -> bool {
-    matches!(code, Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
-}
-
-fn from_netns(text: &str, name: &str) -> Result<Container, ContainerError> {
-    let ns = open_netns(name)?;
-
-    Ok(Container {
-        id: netns_id_text(name),
-        display: text.to_owned(),
-        path: Path::new(NAME_DIRS[0]).join(name).display().to_string(),
-        ns,
-        pid: None,
-    })
 }
 
 /// Returns the identifier for a namespace name or path. The path of a named namespace gives the
@@ -197,10 +186,10 @@ pub fn netns_id_text(name: &str) -> String {
 fn from_pid(pid: &str) -> Result<Container, ContainerError> {
     let missing = || ContainerError::NoProcess(pid.to_owned());
     let number: u32 = pid.parse().map_err(|_| missing())?;
-    let ns = Netns::of_pid(number).map_err(|_| missing())?;
+    let ns = namespaces::if_present(Netns::of_pid(number))?.ok_or_else(missing)?;
 
     // A named namespace has one owner in IPAM, whether it is given with `pid:` or with `netns:`.
-    let id = namespaces::name_of(ns.id())
+    let id = namespaces::name_of(ns.id())?
         .map_or_else(|| anonymous_id(ns.id()), |name| format!("netns:{name}"));
     Ok(Container::of_process(number, id, ns))
 }

@@ -242,10 +242,14 @@ pub async fn is_left_behind(nl: &Netlink, ns: &Netns) -> Result<bool, NetError> 
 ///
 /// # Errors
 /// Fails if the kernel refuses to delete a table. The remaining containers are then skipped.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "weave leaves the host, and no daemon runs"
+)]
 pub async fn remove_all(nl: &Netlink) -> Result<(), NetError> {
     let containers = namespaces::by_nsid(nl).await?;
     for nsid in containers.ids() {
-        if let Some(container) = containers.open(Some(nsid)).await
+        if let Some(container) = containers.open(Some(nsid)).await?
             && exists(&container.ns).await?
         {
             remove(&container.ns).await?;

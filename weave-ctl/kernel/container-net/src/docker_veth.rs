@@ -112,9 +112,8 @@ pub async fn hold(nl: &Netlink, veth: &Link) -> Result<(), NetError> {
     Ok(())
 }
 
-/// Moves the host end of a veth to the weave bridge, and renames it to `port`. It stays down, and
-/// marked as unfinished, until [`open`] is called. The mark keeps the reconciler from bringing the
-/// port up before it has its rules.
+/// Moves the host end of a veth to the weave bridge, and renames it to `port`. It is down afterwards,
+/// and marked as unfinished, so that only a request with its container's labels opens it.
 ///
 /// # Errors
 /// If the veth or the weave bridge is gone, or the kernel refuses.
@@ -146,17 +145,6 @@ pub async fn adopt(
     .await
 }
 
-/// Sets an adopted port up.
-///
-/// # Errors
-/// If the port is gone, or the kernel refuses.
-pub async fn open(nl: &Netlink, port: &str) -> Result<(), NetError> {
-    let port = nl.link(port).await?;
-
-    nl.set_up(&port).await?;
-    pair::finish(nl, &port).await
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -165,7 +153,7 @@ mod tests {
 
     #[tokio::test]
     #[ignore = "needs root"]
-    async fn an_adopted_veth_is_unfinished_until_it_is_opened() {
+    async fn an_adopted_veth_is_down_and_unfinished() {
         let nl = new_host().await;
         ip(nl.ns(), "link add weave type bridge").await;
         ip(nl.ns(), "link add veth1 up type veth peer name veth2").await;
@@ -177,9 +165,5 @@ mod tests {
             .unwrap();
         let port = nl.link("vethwln1").await.unwrap();
         assert!(port.is_unfinished() && !port.up, "{port:?}");
-
-        open(&nl, "vethwln1").await.unwrap();
-        let port = nl.link("vethwln1").await.unwrap();
-        assert!(!port.is_unfinished() && port.up, "{port:?}");
     }
 }

@@ -1,7 +1,7 @@
 //! Confines a container on `docker_gwbridge`, which the containers of all networks share, so that
 //! it can only talk to the host and cannot impersonate another container.
 //!
-//! `GwbridgePort` installs two tc filters on the host end of the container's interface. They work
+//! A `Confinement` installs two tc filters on the host end of the container's interface. They work
 //! without the daemon, and disappear with the container. The bridge port flag `isolated` is no
 //! alternative: it would not separate the container from containers that are not on weave, and
 //! with `br_netfilter` it would cut the container off from its own published ports.
@@ -9,12 +9,11 @@
 //! A third filter, which the daemon keeps up to date, limits the container to the source addresses
 //! that it may use on weave ([`limit_sources`]).
 //!
-//! If the kernel rejects the filters, the port is set down, which the container cannot undo.
+//! If the kernel rejects the filters, the daemon closes the port, which the container cannot undo.
 
 use std::net::Ipv6Addr;
 
 use libc::{BPF_RET, SKF_AD_OFF, SKF_AD_VLAN_TAG_PRESENT};
-use netlink_packet_route::RouteNetlinkMessage as Message;
 use weave_host_net::device_names::GWBRIDGE;
 use weave_netlink::classic_bpf::{
     self, IPV6_SOURCE, Program, TC_ACT_SHOT, TC_ACT_UNSPEC, if_bytes, if_equal, if_source,
@@ -47,7 +46,7 @@ const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 
 /// What to do with the filters that a port already has.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 enum ExistingFilters {
     Keep,
     Replace,
@@ -59,6 +58,15 @@ pub struct GwbridgePort {
     host: Netlink,
     link: Link,
     bridge_mac: Mac,
+}
+
+/// The addresses to which a port is to be confined.
+#[derive(Debug)]
+pub struct Confinement {
+    port: GwbridgePort,
+    mac: Mac,
+    addresses: Vec<IpNetwork>,
+    existing: ExistingFilters,
 }
 
 impl GwbridgePort {
@@ -95,33 +103,35 @@ impl GwbridgePort {
         }))
     }
 
-    /// Confines the container to the addresses that Docker has given it, replacing any filters that
-    /// were installed earlier.
-    ///
-    /// # Errors
-    /// If the port is gone, or the kernel has no `cls_bpf`. The port is then down until a later
-    /// call succeeds.
-    pub async fn confine(&self, mac: Mac, addresses: &[IpNetwork]) -> Result<(), NetError> {
-        self.filter_or_close(mac, addresses, ExistingFilters::Replace)
-            .await?;
-        self.host.set_up(&self.link).await
+    /// Returns the confinement to the addresses that Docker has given the container. It replaces
+    /// any filters that were installed earlier.
+    #[must_use]
+    pub fn confinement(self, mac: Mac, addresses: Vec<IpNetwork>) -> Confinement {
+        Confinement {
+            port: self,
+            mac,
+            addresses,
+            existing: ExistingFilters::Replace,
+        }
     }
 
-    /// Confines a starting container to the addresses that its interface has now. Existing filters
-    /// are never replaced, because a container that is already running could have changed its
-    /// addresses.
+    /// Returns the confinement of a starting container to the addresses that its interface has now.
+    /// It never replaces existing filters, because a container that is already running could have
+    /// changed its addresses.
     ///
     /// # Errors
-    /// If the container is gone, or the kernel has no `cls_bpf`.
-    pub async fn confine_starting(&self, guest: &Netlink) -> Result<(), NetError> {
+    /// If the container is gone.
+    pub async fn starting_confinement(self, guest: &Netlink) -> Result<Confinement, NetError> {
         let end = self.guest_end(guest).await?;
         let mac = end.mac.ok_or(NetError::NotAttached)?;
         let mut addresses = guest.all_addresses_in(None, end.index).await?;
 
         // Docker assigns one address of each family, so keep only the first of each.
         addresses.dedup_by_key(|address| address.is_ipv4());
-        self.filter_or_close(mac, &addresses, ExistingFilters::Keep)
-            .await
+        Ok(Confinement {
+            existing: ExistingFilters::Keep,
+            ..self.confinement(mac, addresses)
+        })
     }
 
     /// Returns the host end of the container's interface.
@@ -140,44 +150,41 @@ impl GwbridgePort {
             .await?;
         end.ok_or(NetError::NotAttached)
     }
+}
 
-    /// Installs the filters, or sets the port down if that fails.
-    async fn filter_or_close(
-        &self,
-        mac: Mac,
-        addresses: &[IpNetwork],
-        existing: ExistingFilters,
-    ) -> Result<(), NetError> {
-        let installed = self.install(mac, addresses, existing).await;
-        if installed.is_err() {
-            self.host.set_down(&self.link).await?;
-        }
-        installed
+impl Confinement {
+    /// Returns the host end of the container's interface.
+    #[must_use]
+    pub fn port(&self) -> &Link {
+        &self.port.link
     }
 
-    async fn install(
-        &self,
-        mac: Mac,
-        addresses: &[IpNetwork],
-        existing: ExistingFilters,
-    ) -> Result<(), NetError> {
-        self.host.add_clsact(ACTION, &self.link).await?;
-        for filter in self.filters(mac, addresses) {
-            match existing {
-                ExistingFilters::Keep => self.host.create(ACTION, filter).await?,
-                ExistingFilters::Replace => self.host.replace(ACTION, filter).await?,
+    /// Installs the filters.
+    ///
+    /// # Errors
+    /// If the port is gone, or the kernel has no `cls_bpf`.
+    pub async fn install(&self) -> Result<(), NetError> {
+        let GwbridgePort {
+            host,
+            link,
+            bridge_mac,
+        } = &self.port;
+        let sent = from_container(*bridge_mac, self.mac, &self.addresses);
+        let received = to_container(*bridge_mac, self.mac);
+
+        host.add_clsact(ACTION, link).await?;
+        for (direction, program) in [
+            (TcDirection::Ingress, sent),
+            (TcDirection::Egress, received),
+        ] {
+            let filter = classic_bpf::filter(link, direction, PRIORITY, &program);
+            match self.existing {
+                ExistingFilters::Keep => host.create(ACTION, filter).await?,
+                ExistingFilters::Replace => host.replace(ACTION, filter).await?,
             }
         }
-        Ok(())
-    }
 
-    fn filters(&self, mac: Mac, addresses: &[IpNetwork]) -> [Message; 2] {
-        let sent = from_container(self.bridge_mac, mac, addresses);
-        let received = to_container(self.bridge_mac, mac);
-        [
-            classic_bpf::filter(&self.link, TcDirection::Ingress, PRIORITY, &sent),
-            classic_bpf::filter(&self.link, TcDirection::Egress, PRIORITY, &received),
-        ]
+        Ok(())
     }
 }
 
@@ -319,7 +326,7 @@ mod tests {
 
     #[tokio::test]
     #[ignore = "needs root"]
-    async fn a_port_is_down_while_the_kernel_refuses_its_filters() {
+    async fn a_filter_that_the_kernel_refuses_is_an_error() {
         const MAC: Mac = [2, 0, 0, 0, 0, 7];
         let host = new_host().await;
         ip(host.ns(), "link add port up type veth peer name guest").await;
@@ -334,13 +341,10 @@ mod tests {
             link: host.link("port").await.unwrap(),
             bridge_mac: [2, 0, 0, 0, 0, 1],
         };
-        let addresses: [IpNetwork; 1] = ["172.18.0.2/16".parse().unwrap()];
-
-        assert!(port.confine(MAC, &addresses).await.is_err());
-        assert!(!host.link("port").await.unwrap().up);
+        let confinement = port.confinement(MAC, vec!["172.18.0.2/16".parse().unwrap()]);
+        assert!(confinement.install().await.is_err());
 
         tc(host.ns(), "qdisc del dev port clsact").await;
-        port.confine(MAC, &addresses).await.unwrap();
-        assert!(host.link("port").await.unwrap().up);
+        confinement.install().await.unwrap();
     }
 }

@@ -3,16 +3,18 @@
 //! `all` scans the host and returns a `FoundNamespace` for each namespace, which can be opened as a
 //! container. `ByNsid` indexes the result by the namespace IDs that bridge ports refer to.
 //! `NamespaceFinder` looks up a single such ID without a full scan.
+//!
+//! `None` always means that a container has ended. A failure to look is an error.
 
 mod finder;
 
 use std::collections::{BTreeMap, HashMap};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 pub use self::finder::NamespaceFinder;
-use crate::container::{Container, anonymous_id, resolve};
-use weave_netlink::netns::{NAME_DIRS, NetnsId, live_thread, path_of_pid};
+use crate::container::{Container, anonymous_id};
+use weave_netlink::netns::{HOST_ROOT, NAME_DIRS, NetnsId, live_thread, path_of_pid};
 use weave_netlink::{NetError, Netlink, Netns};
 
 /// A network namespace that has a name or a process. It is not kept open, because a host may have
@@ -26,48 +28,101 @@ pub struct FoundNamespace {
     runtime_id: Option<String>,
 }
 
+/// Turns the failure to read a file of an ended process or namespace into `None`. Depending on the
+/// moment of its end, the kernel answers `ENOENT`, `ESRCH` or `EACCES`.
+fn unless_ended<T>(result: io::Result<T>) -> Result<Option<T>, NetError> {
+    match result.map_err(listing_failed) {
+        Err(error) if !error.is_exhausted() => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn listing_failed(error: io::Error) -> NetError {
+    NetError::kernel("list the network namespaces", error)
+}
+
+/// Turns the failure to open a namespace that doesn't exist into `None`.
+///
+/// # Errors
+/// If the failure says nothing about the namespace.
+pub fn if_present(opened: Result<Netns, NetError>) -> Result<Option<Netns>, NetError> {
+    match opened {
+        Err(error @ NetError::NoNamespace { .. }) if !error.is_exhausted() => Ok(None),
+        opened => opened.map(Some),
+    }
+}
+
+/// Opens the namespace that a runtime has mounted at `path`; `None` if there is none.
+///
+/// # Errors
+/// If that cannot be told now.
+pub fn mounted_at(path: &str) -> Result<Option<Netns>, NetError> {
+    // The daemon's service has its own mount namespace, in which the runtime's mounts only appear
+    // if the host shares them.
+    if_present(Netns::open_below(Path::new(HOST_ROOT), path))
+}
+
 impl FoundNamespace {
     /// Opens the namespace as a container, or returns `None` if the container has ended.
     ///
     /// The container's PID is the lowest one in the namespace. Its name is the ID from its runtime
     /// if there is one, otherwise the name of the namespace, or else that PID.
-    #[must_use]
-    pub fn open(&self) -> Option<Container> {
-        let by_name = self
-            .name
-            .iter()
-            .filter_map(|name| resolve(&format!("netns:{name}"))?.ok());
-        let by_pid = self.pids.iter().filter_map(|pid| self.open_by_pid(*pid));
-        let mut container = by_name
-            .chain(by_pid)
-            .find(|container| container.ns.id() == self.id)?;
+    ///
+    /// # Errors
+    /// If it cannot be told now whether the container has ended.
+    pub fn open(&self) -> Result<Option<Container>, NetError> {
+        let Some(mut container) = self.open_any()? else {
+            return Ok(None);
+        };
 
         container.pid = container.pid.or(self.pids.first().copied());
         if let Some(id) = &self.runtime_id {
             container.display = format!("{id:.12}");
             container.id = id.clone();
         }
-        Some(container)
+        Ok(Some(container))
     }
 
-    fn open_by_pid(&self, pid: u32) -> Option<Container> {
-        let ns = Netns::of_pid(pid).ok()?;
-        Some(Container::of_process(pid, anonymous_id(self.id), ns))
+    /// Opens the namespace by its name, or else by the first process that is still in it.
+    fn open_any(&self) -> Result<Option<Container>, NetError> {
+        if let Some(name) = &self.name
+            && let Some(ns) = if_present(Netns::named(name))?
+            && ns.id() == self.id
+        {
+            return Ok(Some(Container::of_name(name, ns)));
+        }
+
+        for &pid in &self.pids {
+            if let Some(ns) = if_present(Netns::of_pid(pid))?
+                && ns.id() == self.id
+            {
+                return Ok(Some(Container::of_process(pid, anonymous_id(self.id), ns)));
+            }
+        }
+
+        Ok(None)
     }
 }
 
-fn list() -> io::Result<Vec<FoundNamespace>> {
-    let names = named()?
+/// Returns the identity of the namespace at `path`; `None` if it has ended.
+fn id_at(path: &Path) -> Result<Option<NetnsId>, NetError> {
+    Ok(unless_ended(fs::metadata(path))?.map(|file| NetnsId::of(&file)))
+}
+
+fn list() -> Result<Vec<FoundNamespace>, NetError> {
+    let names = named()
+        .map_err(listing_failed)?
         .into_iter()
         .map(|(name, path)| (path, Some(name), None));
-    let processes = pids()?
+    let processes = pids()
+        .map_err(listing_failed)?
         .into_iter()
         .map(|pid| (path_of_pid(pid).into(), None, Some(pid)));
 
     let mut all = BTreeMap::new();
-    let own = runtime_id("self");
+    let own = runtime_id("self")?;
     for (path, name, pid) in names.chain(processes) {
-        let Ok(id) = fs::metadata(path).map(|file| NetnsId::of(&file)) else {
+        let Some(id) = id_at(&path)? else {
             continue;
         };
         let found = all.entry(id).or_insert(FoundNamespace {
@@ -80,7 +135,7 @@ fn list() -> io::Result<Vec<FoundNamespace>> {
         if let (None, Some(pid)) = (&found.runtime_id, pid) {
             // If weave itself runs in a container, that container's ID also appears in the cgroups
             // of nested processes. Ignore it, as it doesn't identify their container.
-            found.runtime_id = runtime_id(&live_thread(pid)).filter(|id| Some(id) != own.as_ref());
+            found.runtime_id = runtime_id(&live_thread(pid))?.filter(|id| Some(id) != own.as_ref());
         }
     }
 
@@ -109,12 +164,13 @@ fn named() -> io::Result<Vec<(String, PathBuf)>> {
 }
 
 /// Returns the name of a namespace from `ip netns add`.
-pub(super) fn name_of(id: NetnsId) -> Option<String> {
-    let found = named()
-        .ok()?
-        .into_iter()
-        .find(|(_, path)| fs::metadata(path).is_ok_and(|file| NetnsId::of(&file) == id));
-    found.map(|(name, _)| name)
+pub(super) fn name_of(id: NetnsId) -> Result<Option<String>, NetError> {
+    for (name, path) in named().map_err(listing_failed)? {
+        if id_at(&path)? == Some(id) {
+            return Ok(Some(name));
+        }
+    }
+    Ok(None)
 }
 
 fn pids() -> io::Result<Vec<u32>> {
@@ -126,15 +182,18 @@ fn pids() -> io::Result<Vec<u32>> {
     Ok(pids)
 }
 
-fn runtime_id(pid: &str) -> Option<String> {
-    id_in_cgroup(&fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?)
+fn runtime_id(pid: &str) -> Result<Option<String>, NetError> {
+    let groups = unless_ended(fs::read_to_string(format!("/proc/{pid}/cgroup")))?;
+    Ok(groups.and_then(|text| id_in_cgroup(&text)))
 }
 
 /// Returns whether a process belongs to the container with this full ID. A process ID from another
 /// PID namespace or another host belongs to a different process here.
-#[must_use]
-pub fn belongs_to(pid: u32, id: &str) -> bool {
-    runtime_id(&live_thread(pid)).is_some_and(|found| found == id)
+///
+/// # Errors
+/// If that cannot be told now.
+pub fn belongs_to(pid: u32, id: &str) -> Result<bool, NetError> {
+    Ok(runtime_id(&live_thread(pid))?.is_some_and(|found| found == id))
 }
 
 /// Returns the last container ID in the first line of `/proc/PID/cgroup` that has one:
@@ -152,14 +211,8 @@ fn id_in_cgroup(text: &str) -> Option<String> {
 /// # Errors
 /// If they cannot be listed.
 pub async fn all() -> Result<Vec<FoundNamespace>, NetError> {
-    let listed = tokio::task::spawn_blocking(list)
-        .await
-        .map_err(io::Error::other)
-        .flatten();
-    listed.map_err(|source| NetError::Kernel {
-        action: "list the network namespaces".to_owned(),
-        source,
-    })
+    let listed = tokio::task::spawn_blocking(list).await;
+    listed.map_err(|error| listing_failed(io::Error::other(error)))?
 }
 
 /// Returns the namespaces of the processes of the container with this full ID. Reads all of
@@ -168,12 +221,13 @@ pub async fn all() -> Result<Vec<FoundNamespace>, NetError> {
 /// # Errors
 /// As [`all`].
 pub async fn of_container(id: &str) -> Result<Vec<Netns>, NetError> {
-    let mut found = all().await?;
-    found.retain(|namespace| namespace.runtime_id.as_deref() == Some(id));
-    Ok(found
-        .iter()
-        .filter_map(|namespace| Some(namespace.open()?.ns))
-        .collect())
+    let mut opened = Vec::new();
+    for namespace in all().await? {
+        if namespace.runtime_id.as_deref() == Some(id) {
+            opened.extend(namespace.open()?.map(|container| container.ns));
+        }
+    }
+    Ok(opened)
 }
 
 /// The containers of a host, indexed by the ID that the host's namespace has assigned to their
@@ -190,16 +244,24 @@ pub struct ByNsid<'a> {
 pub async fn by_nsid(nl: &Netlink) -> Result<ByNsid<'_>, NetError> {
     let mut known = HashMap::new();
     for found in all().await? {
-        if let Some((nsid, _)) = open_with_nsid(nl, &found).await {
+        if let Some((nsid, _)) = open_with_nsid(nl, &found).await? {
             known.insert(nsid, found);
         }
     }
     Ok(ByNsid { nl, known })
 }
 
-async fn open_with_nsid(nl: &Netlink, found: &FoundNamespace) -> Option<(i32, Container)> {
-    let container = found.open()?;
-    Some((nl.nsid_of(&container.ns).await.ok()??, container))
+async fn open_with_nsid(
+    nl: &Netlink,
+    found: &FoundNamespace,
+) -> Result<Option<(i32, Container)>, NetError> {
+    let Some(container) = found.open()? else {
+        return Ok(None);
+    };
+    Ok(nl
+        .nsid_of(&container.ns)
+        .await?
+        .map(|nsid| (nsid, container)))
 }
 
 impl ByNsid<'_> {
@@ -210,11 +272,18 @@ impl ByNsid<'_> {
     }
 
     /// Opens the container with this ID; `None` if there is none, or if it has ended.
-    pub async fn open(&self, nsid: Option<i32>) -> Option<Container> {
+    ///
+    /// # Errors
+    /// If that cannot be told now.
+    pub async fn open(&self, nsid: Option<i32>) -> Result<Option<Container>, NetError> {
+        let Some(found) = nsid.and_then(|nsid| self.known.get(&nsid)) else {
+            return Ok(None);
+        };
+
         // Check the ID again: since the listing, a new namespace may have reused the name and the
         // inode number.
-        let (now, container) = open_with_nsid(self.nl, self.known.get(&nsid?)?).await?;
-        (Some(now) == nsid).then_some(container)
+        let opened = open_with_nsid(self.nl, found).await?;
+        Ok(opened.and_then(|(now, container)| (Some(now) == nsid).then_some(container)))
     }
 }
 
@@ -242,6 +311,19 @@ mod tests {
         assert_eq!(id_in_cgroup(&format!("0::/a{id}\n")), None);
     }
 
+    #[test]
+    fn a_lack_of_descriptors_is_not_the_end_of_a_container() {
+        let opened = |code| {
+            if_present(Err(NetError::NoNamespace {
+                path: "/proc/1/ns/net".to_owned(),
+                source: io::Error::from_raw_os_error(code),
+            }))
+        };
+
+        assert!(matches!(opened(libc::ENOENT), Ok(None)));
+        assert!(opened(libc::EMFILE).is_err());
+    }
+
     #[tokio::test]
     #[ignore = "needs root"]
     async fn namespaces_are_found_by_their_processes() {
@@ -254,6 +336,7 @@ mod tests {
             .find(|f| f.id == ns.id())
             .unwrap()
             .open()
+            .unwrap()
             .unwrap();
 
         assert_eq!(found.pid, Some(holder.pid()));

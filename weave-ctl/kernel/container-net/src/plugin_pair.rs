@@ -109,8 +109,9 @@ async fn rename(nl: &Netlink, from: &str, to: &str) -> Result<(), NetError> {
         .await
 }
 
-/// Creates a pair and adds the host end `port` to the bridge. `addrs` are the addresses that Docker
-/// will set. The container may use only these, and the IPv6 addresses derived from them.
+/// Creates a pair and adds the host end `port` to the bridge, down and unfinished. `addrs` are the
+/// addresses that Docker will set. The container may use only these, and the IPv6 addresses derived
+/// from them.
 ///
 /// # Errors
 /// If the bridge is missing, the names are in use, or the kernel refuses. The pair is then removed
@@ -145,15 +146,12 @@ pub async fn create(
         PortIdentity::new(mac, addrs.iter().map(IpNetwork::ip))
             .seen_as(substitute_mac)
             .write(nl, host.index)
-            .await?;
-        nl.set_up(&host).await?;
-        pair::finish(nl, &host).await
+            .await
     };
 
     let prepared = prepare.await;
     if prepared.is_err() {
-        // Delete the half-configured pair, but report the original error even if that fails.
-        let _ = nl.delete(&host).await;
+        pair::discard(nl, &host).await;
     }
 
     prepared
@@ -222,7 +220,7 @@ mod tests {
         let guest = nl.link("vethwg012345678").await.unwrap();
         assert_eq!(
             (host.master, host.mtu, host.up),
-            (Some(bridge.index), bridge::MAX_MTU, true)
+            (Some(bridge.index), bridge::MAX_MTU, false)
         );
         assert_eq!((guest.mac, guest.mtu, guest.up), (Some(MAC), 1376, false));
     }

@@ -147,7 +147,7 @@ pub async fn list_attached(nl: &Netlink, bridge: &str) -> Result<Vec<AttachedCon
         identity,
     } in ports
     {
-        let Some(owner) = known.open(Some(nsid)).await else {
+        let Some(owner) = known.open(Some(nsid)).await? else {
             continue;
         };
 
@@ -202,7 +202,7 @@ pub async fn set_guest_mtu(nl: &Netlink, bridge: &str, mtu: u32) -> Result<usize
     for GuestPort { nsid, peer, .. } in ports {
         // Skip a namespace that has neither a process nor a name. It can't be opened, and it sends
         // no packets anyway.
-        let Some(owner) = known.open(Some(nsid)).await else {
+        let Some(owner) = known.open(Some(nsid)).await? else {
             continue;
         };
         match set_mtu_in(&owner.ns, peer, mtu).await {

@@ -46,7 +46,7 @@ impl RangeChange {
         for port in nl.links().await? {
             if port.is_pair()
                 && is_port(&port.name)
-                && let Some(container) = known.open(port.peer_nsid).await
+                && let Some(container) = known.open(port.peer_nsid).await?
             {
                 errors.extend(self.apply_to(nl, &port, &container.ns).await.err());
             }

@@ -38,7 +38,7 @@ pub async fn ensure(
     server: SocketAddr,
     protocol: Protocol,
 ) -> Result<bool, NetError> {
-    let owner = namespaces::by_nsid(nl).await?.open(port.peer_nsid).await;
+    let owner = namespaces::by_nsid(nl).await?.open(port.peer_nsid).await?;
     let Some((owner, index)) = owner.zip(port.peer) else {
         return Ok(false);
     };
@@ -141,22 +141,33 @@ pub(super) async fn clear(nl: &Netlink) -> Result<(), NetError> {
     let links = nl.links().await?;
 
     for port in links.iter().filter(|link| bridge::is_port(&link.name)) {
-        let Some(owner) = known.open(port.peer_nsid).await else {
+        let Some(owner) = known.open(port.peer_nsid).await? else {
             continue;
         };
 
         let guest = Netlink::open(&owner.ns).await?;
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             // Each request deletes one rule, until the kernel finds none.
-            while guest
-                .change("delete a rule", Message::DelRule(rule(family)))
-                .await
-                .is_ok()
-            {}
+            loop {
+                let deletion = Message::DelRule(rule(family));
+                match guest.change("delete a rule", deletion).await {
+                    Ok(()) => {}
+                    Err(error) if is_absent(&error) => break,
+                    Err(error) => return Err(error),
+                }
+            }
         }
     }
 
     Ok(())
+}
+
+/// Returns whether the kernel has no such rule, or no rules at all for the address family.
+fn is_absent(error: &NetError) -> bool {
+    matches!(
+        error.errno(),
+        Some(libc::ENOENT | libc::EAFNOSUPPORT | libc::EOPNOTSUPP)
+    )
 }
 
 /// Removes the NAT rules of all services from the host, and their routes from its containers.

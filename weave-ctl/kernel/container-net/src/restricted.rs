@@ -30,7 +30,7 @@ pub async fn find(nl: &Netlink) -> Result<BTreeMap<i32, Option<Container>>, NetE
 
     let containers = namespaces::by_nsid(nl).await?;
     for nsid in containers.ids() {
-        if let Some(container) = containers.open(Some(nsid)).await
+        if let Some(container) = containers.open(Some(nsid)).await?
             && (marked.contains(&nsid) || container_guard::exists(&container.ns).await?)
         {
             found.insert(nsid, Some(container));

@@ -102,6 +102,7 @@ pub async fn ensure(nl: &Netlink, config: &BridgeConfig) -> Result<Link, NetErro
     nl.set_mtu(&bridge, config.mtu).await?;
     apply_sysctls(nl, name).await?;
     ipv6::store_range(nl, &bridge, config.ipv6).await?;
+    #[expect(clippy::disallowed_methods, reason = "this is the bridge")]
     nl.set_up(&bridge).await?;
 
     nl.link(name).await
@@ -228,6 +229,10 @@ pub(crate) async fn bring_up(nl: &Netlink, link: &Link) -> Result<Link, NetError
     // Disable IPv6, or the port's neighbour discovery would be flooded to all peers. A port needs
     // no addresses anyway.
     ipv6::disable(nl, &link.name).await?;
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "an overlay device leads to no container"
+    )]
     nl.set_up(link).await?;
     nl.link(&link.name).await
 }
@@ -380,7 +385,7 @@ pub async fn remove_port(nl: &Netlink, link: &Link) -> Result<(), NetError> {
 ///
 /// # Errors
 /// If the device or the bridge is gone, or the kernel refuses a port setting.
-pub async fn reset_container_port(
+pub async fn replug_container_port(
     nl: &Netlink,
     link: &Link,
     bridge: &Link,
@@ -389,8 +394,7 @@ pub async fn reset_container_port(
     remove_port(nl, link).await?;
     set_max_mtu(nl, link).await?;
     add_port(nl, link, bridge).await?;
-    set_hairpin(nl, link, hairpin).await?;
-    nl.set_up(link).await
+    set_hairpin(nl, link, hairpin).await
 }
 
 /// Sets whether the bridge may send frames back through the port on which they arrived.

@@ -11,7 +11,7 @@ use crate::ipv6;
 /// The fault reported for a device that does not exist.
 pub(crate) const MISSING: &str = "was gone";
 /// The fault reported for a port that has been removed from the weave bridge.
-pub const NOT_IN_BRIDGE: &str = "was not in the bridge";
+const NOT_IN_BRIDGE: &str = "was not in the bridge";
 
 /// Returns the description of the first fault whose condition is true.
 pub(crate) fn first_fault(faults: &[(bool, &'static str)]) -> Option<&'static str> {
@@ -80,10 +80,10 @@ pub fn port_fault(
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
+#[allow(clippy::unwrap_used, clippy::disallowed_methods)]
 mod tests {
     use super::*;
-    use crate::bridge::{self, add_overlay_port, reset_container_port};
+    use crate::bridge::{self, add_overlay_port, replug_container_port};
     use weave_net_testkit::{ip, new_host};
 
     #[tokio::test]
@@ -161,9 +161,10 @@ mod tests {
                 "{change}"
             );
 
-            reset_container_port(&nl, &found, &bridge, true)
+            replug_container_port(&nl, &found, &bridge, true)
                 .await
                 .unwrap();
+            ip(nl.ns(), "link set a0 up").await;
             let found = nl.link("a0").await.unwrap();
             assert_eq!(
                 port_fault(Some(&found), &bridge, None),

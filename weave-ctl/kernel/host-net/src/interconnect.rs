@@ -56,6 +56,7 @@ pub async fn connect(nl: &Netlink, weave: &str, other: &str) -> Result<Vec<Cidr>
     }
 
     let joined = connected_pairs(nl, &ours).await?;
+    #[expect(clippy::disallowed_methods, reason = "these pairs lead to bridges")]
     for BridgePair { near, far } in &joined {
         nl.set_up(far).await?;
         nl.set_up(near).await?;

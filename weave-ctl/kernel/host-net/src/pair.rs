@@ -87,8 +87,8 @@ pub async fn netkit_namespaces(nl: &Netlink) -> Result<Vec<i32>, NetError> {
 /// for the overlay reach the BPF program, which replies with ICMP, instead of being dropped within
 /// the pair. `host_end` is its name, whereas `guest_end` is only used in error messages.
 ///
-/// The host end is marked as unfinished until [`finish`] is called. That keeps the reconciler from
-/// bringing it up, and lets the next daemon delete it after a crash.
+/// The host end is down, and marked as unfinished until [`finish`] is called. Such a port opens only
+/// on request, and the next daemon deletes it after a crash.
 ///
 /// # Errors
 /// Fails if `host_end` is not a valid name, or the kernel refuses to create the pair.
@@ -138,6 +138,14 @@ pub async fn create(
 pub async fn finish(nl: &Netlink, port: &Link) -> Result<(), NetError> {
     let action = format!("finish {}", port.name);
     nl.set(&action, port.index, LinkAttribute::Group(0)).await
+}
+
+/// Deletes a pair whose configuration has failed. A second failure is only logged, so that the
+/// caller can report the first. The next daemon deletes the port, which is still unfinished.
+pub async fn discard(nl: &Netlink, port: &Link) {
+    if let Err(error) = nl.delete(port).await {
+        tracing::warn!(%error, port = %port.name, "cannot delete a half-created interface");
+    }
 }
 
 /// Builds the message for an end with one queue. By default veth creates a queue for each CPU, and

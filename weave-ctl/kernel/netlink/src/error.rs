@@ -117,6 +117,26 @@ fn lines(errors: &[NetError]) -> String {
 }
 
 impl NetError {
+    /// Returns whether the failure is for lack of descriptors or memory, and so says nothing about
+    /// the subject of the call.
+    #[must_use]
+    pub fn is_exhausted(&self) -> bool {
+        let code = match self {
+            Self::NoNamespace { source, .. } => source.raw_os_error(),
+            _ => self.errno(),
+        };
+        matches!(
+            code,
+            Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM | libc::ENOBUFS)
+        )
+    }
+
+    /// Returns whether the failure means that a device or a container's interface no longer exists.
+    #[must_use]
+    pub fn is_gone(&self) -> bool {
+        matches!(self, Self::NotAttached | Self::NoDevice(_)) || self.errno() == Some(libc::ENODEV)
+    }
+
     /// Creates the error for a device that is not of the `wanted` kind.
     pub fn wrong_kind(link: &crate::link::Link, wanted: &'static str) -> Self {
         let name = link.name.clone();

@@ -515,24 +515,6 @@ impl Netlink {
         ignore_errno(changed, libc::ENODEV)
     }
 
-    /// Renames a device and brings it up. The device is taken down first, because Linux before 6.2
-    /// cannot rename a device that is up.
-    ///
-    /// # Errors
-    /// If the kernel refuses, for example because the name is taken. The device may then be left
-    /// down.
-    pub async fn rename(&self, link: &Link, name: &str) -> Result<(), NetError> {
-        let action = format!("rename {} to {name}", link.name);
-        let down = LinkUnspec::new_with_ifindex(link.index).down().build();
-        self.change_link(&action, down).await?;
-
-        let renamed = LinkUnspec::new_with_ifindex(link.index)
-            .name(name)
-            .up()
-            .build();
-        self.change_link(&action, renamed).await
-    }
-
     /// Sets the MTU of a device, in bytes.
     ///
     /// # Errors
@@ -700,7 +682,7 @@ fn address_of(message: &AddressMessage) -> Option<IpNetwork> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
+#[allow(clippy::unwrap_used, clippy::disallowed_methods)]
 mod tests {
     use super::*;
     use crate::testing::{ip, ip_link, new_host};

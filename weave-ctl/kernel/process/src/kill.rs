@@ -10,7 +10,7 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 ///
 /// # Errors
 /// If the pidfd cannot be opened, or the signal cannot be sent.
-pub async fn kill_if<F: Future<Output = bool>>(
+pub async fn kill_if<F: Future<Output = io::Result<bool>>>(
     pid: u32,
     is_target: impl FnOnce() -> F,
 ) -> io::Result<()> {
@@ -22,7 +22,7 @@ pub async fn kill_if<F: Future<Output = bool>>(
         _ => return ignore_missing(io::Error::last_os_error()),
     };
 
-    if !is_target().await {
+    if !is_target().await? {
         return Ok(());
     }
 
@@ -55,12 +55,12 @@ mod tests {
     async fn only_a_confirmed_process_is_killed() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
 
-        kill_if(child.id(), || async { false }).await.unwrap();
+        kill_if(child.id(), || async { Ok(false) }).await.unwrap();
         assert_eq!(child.try_wait().unwrap(), None);
 
-        kill_if(child.id(), || async { true }).await.unwrap();
+        kill_if(child.id(), || async { Ok(true) }).await.unwrap();
         assert_eq!(child.wait().unwrap().signal(), Some(libc::SIGKILL));
 
-        kill_if(child.id(), || async { true }).await.unwrap();
+        kill_if(child.id(), || async { Ok(true) }).await.unwrap();
     }
 }

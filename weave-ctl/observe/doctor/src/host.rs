@@ -19,6 +19,7 @@ const FULL_DISK: u64 = 4 << 20;
 const RAISED_FILE_LIMIT: u64 = 8192;
 /// Command that restarts the daemon.
 const RESTART: &str = "weave restart";
+const FIX: &str = "weave doctor --fix";
 
 pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
     let mut found = Vec::new();
@@ -374,20 +375,22 @@ fn unplugged_containers(report: Option<&Report>, facts: &HostFacts, found: &mut 
         let mut finding = Finding::problem(FindingCode::ContainerUnplugged, what)
             .about(&facts.off_bridge)
             .why("these containers are disconnected from the network");
-        for port in &facts.off_bridge {
-            finding = finding
-                .run(format!("ip link set {port} master {name}"))
-                .fix(Fix::Replug { port: port.clone() });
+        if report.is_none() {
+            // Only the daemon can tell whether a port's rules are in force.
+            return found.push(finding.run("weave launch --resume"));
         }
-        // A running daemon repairs this by itself.
-        finding.temporary = report.is_some();
+
+        for port in &facts.off_bridge {
+            finding = finding.fix(Fix::Replug { port: port.clone() });
+        }
+        // The daemon repairs this by itself, unless it cannot enforce the rules.
+        let finding = finding.run(FIX).temporary();
         found.push(finding);
     }
 }
 
 /// Reports ports of the bridge that have lost their BPF program.
 fn detached_programs(facts: &HostFacts, found: &mut Vec<Finding>) {
-    let name = &facts.bridge_name;
     let bridge = facts.bridge.as_ref();
     let Some(bridge) = bridge.filter(|bridge| !bridge.without_program.is_empty()) else {
         return;
@@ -399,19 +402,23 @@ fn detached_programs(facts: &HostFacts, found: &mut Vec<Finding>) {
         "traffic on these interfaces does not use the fast path; a VXLAN interface receives nothing at all",
     );
 
-    for port in &bridge.without_program {
-        let replug = format!("ip link set {port} nomaster && ip link set {port} master {name}");
-        finding = if is_container(port) {
-            finding.run(replug).fix(Fix::Replug { port: port.clone() })
-        } else {
-            finding.run(RESTART)
-        };
+    let (containers, others): (Vec<_>, Vec<_>) = bridge
+        .without_program
+        .iter()
+        .partition(|port| is_container(port));
+    if !containers.is_empty() {
+        finding = finding.run(FIX);
+    }
+    if !others.is_empty() {
+        finding = finding.run(RESTART);
+    }
+    for port in containers {
+        finding = finding.fix(Fix::Replug { port: port.clone() });
     }
     found.push(finding.temporary());
 }
 
-/// Returns whether the interface is the host end of a container's interface, to which the daemon
-/// attaches its program when the interface is added to the bridge.
+/// Returns whether the interface is the host end of a container's interface.
 pub(super) fn is_container(port: &str) -> bool {
     port.starts_with(weave_host_net::bridge::HOST_END)
 }

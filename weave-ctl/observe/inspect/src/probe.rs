@@ -158,7 +158,7 @@ pub(crate) async fn container_at(
         .and_then(|ifindex| world.ports.get(&ifindex)?.netns_id)
         .with_context(|| format!("no container of this host has the address {address}"))?;
 
-    let found = namespaces::by_nsid(nl).await?.open(Some(nsid)).await;
+    let found = namespaces::by_nsid(nl).await?.open(Some(nsid)).await?;
     found.context("cannot find the container's network namespace")
 }
 

@@ -15,9 +15,11 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use tokio::sync::{Mutex, RwLock};
+use weave_container_net::namespaces;
 use weave_container_net::ps;
 use weave_endpoints::{Endpoints, Record, Runtime, SavedNamespace};
 use weave_netlink::{Netns, parse_mac, routes};
+use weave_os::file::IfFound as _;
 use weave_types::address::ipv4;
 
 use crate::call::PluginCall;
@@ -35,6 +37,8 @@ const SAVED_EXTENSION: &str = "detach";
 /// Number of saved requests that are executed at the same time, so that they share writes to the
 /// disk.
 const MAX_CONCURRENT: usize = 64;
+/// Pause before the saved requests are listed again after a failure.
+const RETRY: Duration = Duration::from_secs(1);
 
 /// Daemon's side of the plugin. Clones share their state.
 #[derive(Clone)]
@@ -74,6 +78,21 @@ impl PluginFailure {
     }
 }
 
+/// Returns the files in `directory` that contain a saved request.
+fn saved_requests(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(directory)
+        .if_found()?
+        .into_iter()
+        .flatten()
+    {
+        files.push(entry?.path());
+    }
+
+    files.retain(|file| file.extension().is_some_and(|end| end == SAVED_EXTENSION));
+    Ok(files)
+}
+
 impl Cni {
     /// Creates the plugin. `saved` is the directory in which the plugin's program saves requests.
     #[must_use]
@@ -107,13 +126,15 @@ impl Cni {
     /// again. A request stays saved if a later attempt may succeed.
     pub async fn detach_pending(self) {
         let directory = self.saved.lock().await;
-        let files: Vec<_> = std::fs::read_dir(&*directory)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|entry| entry.path())
-            .filter(|file| file.extension().is_some_and(|end| end == SAVED_EXTENSION))
-            .collect();
+        let files = loop {
+            match saved_requests(&directory) {
+                Ok(files) => break files,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot list the saved requests of CNI; trying again")
+                }
+            }
+            tokio::time::sleep(RETRY).await;
+        };
 
         futures_util::stream::iter(files)
             .for_each_concurrent(MAX_CONCURRENT, |file| self.execute_saved(file))
@@ -122,8 +143,11 @@ impl Cni {
 
     /// Executes one saved request, and removes its file unless a later attempt may succeed.
     async fn execute_saved(&self, file: PathBuf) {
-        let Ok(body) = std::fs::read(&file) else {
-            return;
+        let body = match std::fs::read(&file) {
+            Ok(body) => body,
+            Err(error) => {
+                return tracing::warn!(%error, file = %file.display(), "cannot read a saved request");
+            }
         };
 
         if let Err(PluginFailure { json, code }) = self.execute(&body, Path::new("/")).await {
@@ -138,7 +162,9 @@ impl Cni {
             }
         }
 
-        let _ = std::fs::remove_file(file);
+        if let Err(error) = weave_os::file::remove(&file) {
+            tracing::warn!(%error, "a saved request of CNI will be repeated");
+        }
     }
 
     /// Executes a CNI or netavark call. `root` is the root directory of the plugin's process.
@@ -227,10 +253,13 @@ impl Cni {
         // the bare container ID as the owner. Detach an adopted interface that matches the request.
         // Otherwise release that owner's addresses, unless it still has an interface with another
         // name.
-        let namespace = match Netns::open_below(root, &request.netns) {
-            Ok(ns) => SavedNamespace::of(&ns, &request.netns).await.ok(),
-            Err(_) => None,
+        let describe = async {
+            match namespaces::if_present(Netns::open_below(root, &request.netns))? {
+                Some(ns) => SavedNamespace::of(&ns, &request.netns).await.map(Some),
+                None => Ok(None),
+            }
         };
+        let namespace = describe.await.map_err(weave_endpoints::Error::from)?;
         let is_meant = |record: &Record| {
             let both = record.container.namespace.as_ref().zip(namespace.as_ref());
             let is_inside = both.is_some_and(|(own, given)| own.is(given));

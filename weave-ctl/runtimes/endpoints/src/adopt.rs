@@ -16,7 +16,6 @@ use weave_host_net::bridge::{HOST_END, is_port};
 use weave_host_net::device_names::PLUGIN_HOST_END;
 use weave_host_net::identity::PortIdentity;
 use weave_host_net::marks::DeviceMark;
-use weave_host_net::pair;
 use weave_host_net::weave_link::WeaveLink;
 use weave_netlink::link::Link;
 use weave_netlink::routes::{self, Route};
@@ -38,7 +37,8 @@ impl Endpoints {
         ports.retain(|link| link.is_pair() && is_port(&link.name));
 
         // Delete the ports that the previous daemon was still creating when it exited. If such a
-        // port has a saved record, it is created again later.
+        // port has a saved record, it is created again later. Docker's veths stay, because Docker
+        // wouldn't replace them.
         let half_created: Vec<_> = ports
             .extract_if(.., |port| {
                 port.is_unfinished() && !docker_veth::is_adopted(&port.name)
@@ -46,14 +46,6 @@ impl Endpoints {
             .collect();
         for port in half_created {
             state.deleter.delete(&port).await?;
-        }
-
-        // A veth that Docker has created is complete, and Docker wouldn't replace it. Keep it, and
-        // let the reconciler bring it up.
-        for port in ports.iter().filter(|port| port.is_unfinished()) {
-            if let Err(error) = pair::finish(&state.nl, port).await {
-                tracing::info!(%error, port = %port.name, "cannot finish moving a port");
-            }
         }
 
         let known = state.select(|_| true);
@@ -65,7 +57,7 @@ impl Endpoints {
                     let containers = containers
                         .get_or_try_init(|| namespaces::by_nsid(&state.nl))
                         .await?;
-                    let container = containers.open(port.peer_nsid).await;
+                    let container = containers.open(port.peer_nsid).await?;
                     state.identify(port, container.as_ref(), &owners).await?
                 }
             };
@@ -75,9 +67,13 @@ impl Endpoints {
             self.adopt_record(record, &port).await
         });
 
+        // Any other failure makes the caller repeat the adoption, which is harmless.
         for (port, adopted) in ports.iter().zip(join_all(adopted).await) {
-            if let Err(error) = adopted {
-                tracing::info!(%error, port = %port.name, "a port belongs to no known container");
+            match adopted {
+                Err(Error::Net(error)) if error.is_gone() => {
+                    tracing::info!(%error, port = %port.name, "a port belongs to no known container");
+                }
+                adopted => adopted?,
             }
         }
 
@@ -91,7 +87,13 @@ impl Endpoints {
             .filter_map(|record| self.try_lock(record.key()))
             .map(|slot| slot.detach(None))
             .collect();
-        join_all(detachments).await;
+        for error in join_all(detachments)
+            .await
+            .into_iter()
+            .filter_map(Result::err)
+        {
+            tracing::warn!(%error, "cannot forget an interface that Docker has removed");
+        }
 
         Ok(())
     }
@@ -133,15 +135,19 @@ impl Endpoints {
         }
 
         let slot = self.slot(record.key(), self.lock_of(record.key()).lock_owned().await);
-        // If saving fails now, the record is written to the disk later.
-        let _ = slot.store(Some(record.clone())).await;
+        slot.store_eventually(Some(record.clone())).await;
 
-        if in_force.is_none() {
+        if in_force.is_none() || port.is_unfinished() {
             // Don't wait for the result. The first rule set is only compiled once all ports have
             // reported their labels, so waiting here would block adoption.
             let state = self.0.clone();
-            let port = port.clone();
-            tokio::spawn(async move { state.admit(&record, port).await });
+            tokio::spawn(async move {
+                // Docker's next description of the container repeats the request. Until then the
+                // port stays as it is, and `doctor` reports it.
+                if let Err(error) = state.enforce(&record, None).await {
+                    tracing::info!(%error, port = %record.port, "an adopted port has no rules yet");
+                }
+            });
         }
 
         Ok(())
@@ -236,7 +242,7 @@ impl EndpointsState {
         };
 
         if let Some(namespace) = &record.container.namespace
-            && let Some(ns) = namespace.open().await
+            && let Some(ns) = namespace.open().await?
             && let Err(error) = attach::update_inherited_pair(&self.nl, port, &ns).await
         {
             tracing::warn!(%error, port = %port.name, "a pod keeps the slower settings of Weave Net");

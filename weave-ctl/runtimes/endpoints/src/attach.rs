@@ -23,9 +23,7 @@ use tokio::sync::oneshot;
 use tracing::Instrument as _;
 use utoipa::ToSchema;
 use weave_api_types::v1::schema;
-use weave_container_net::attach::attach;
-use weave_container_net::{ContainerError, hosts_file, plugin_pair};
-use weave_host_net::bandwidth;
+use weave_container_net::{ContainerError, attach, hosts_file, plugin_pair};
 use weave_netlink::link::{Link, check_name};
 use weave_netlink::routes::Route;
 use weave_netlink::{NetError, Netns, underlay};
@@ -202,13 +200,6 @@ impl EndpointSlot {
                     AttachTransaction::validate(self, &mut request.record, request.ns.take())
                         .await?;
                 let attached = attaching.act(request, answer.closed()).await;
-                if let (Ok(attached), Some(ns)) = (&attached, &attaching.ns) {
-                    attaching
-                        .slot
-                        .state
-                        .remove_stale_guard(&attached.record, ns)
-                        .await;
-                }
 
                 // Roll back after a failure. That is expected to fail while the node is stopping,
                 // so don't warn then; the next daemon continues from the saved record.
@@ -238,8 +229,7 @@ impl EndpointSlot {
         let mut record = self.record().ok_or(NetError::NotAttached)?;
         let port = self.port().await?.ok_or(NetError::NotAttached)?;
         record.container = container;
-        bandwidth::set(&self.state.nl, &port, record.limits()).await?;
-        self.state.admit(&record, port).await.map(drop)
+        self.state.admit(&record, &port, None).await.map(drop)
     }
 }
 
@@ -414,21 +404,21 @@ impl AttachTransaction {
             }
             (Some(ns), _) => {
                 let request = state.attach_request(record, ns);
-                let admitted = attach(nl, &request, |port| async {
-                    notes.extend(state.admit(record, port).await?);
-                    if record.options.rewrite_hosts {
-                        // Rewrite the hosts file before the interface comes up, because a container
-                        // that is waiting for its interface may read the file immediately.
-                        let addresses = state.complete(&request.addrs);
-                        let files = &record.container.files;
-                        match files.rewrite_hosts(&addresses, &record.options.add_hosts) {
-                            Err(error) if is_explicit => return Err(error.into()),
-                            rewritten => hosts_file::FEATURE.record(&record.port, rewritten),
-                        }
+                let pair = attach::prepare(nl, &request).await?;
+                notes.extend(state.admit(record, pair.port(), Some(ns)).await?);
+
+                // Rewrite the hosts file before the interface comes up, because a container that is
+                // waiting for its interface may read the file immediately.
+                if record.options.rewrite_hosts {
+                    let addresses = state.complete(&request.addrs);
+                    let files = &record.container.files;
+                    match files.rewrite_hosts(&addresses, &record.options.add_hosts) {
+                        Err(error) if is_explicit => return Err(error.into()),
+                        rewritten => hosts_file::FEATURE.record(&record.port, rewritten),
                     }
-                    Ok::<_, Error>(())
-                });
-                admitted.await?;
+                }
+
+                pair.configure().await?;
             }
             (None, port) => {
                 if port.is_none() {
@@ -443,7 +433,7 @@ impl AttachTransaction {
                     )
                     .await?;
                 }
-                notes.extend(state.enforce(record).await?);
+                notes.extend(state.enforce(record, None).await?);
             }
         }
 
@@ -528,8 +518,7 @@ impl AttachTransaction {
             slot.unplug(&failed, self.changed()).await?;
         }
 
-        // If saving fails now, the change is written to the disk later.
-        let _ = slot.store(self.before.clone()).await;
+        slot.store_eventually(self.before.clone()).await;
 
         let second = std::mem::take(&mut *self.second.lock());
         for addr in second {

@@ -107,10 +107,9 @@ impl Endpoints {
         {
             if let Some(mut record) = slot.record()
                 && let Some(own) = &mut record.container.namespace
-                && own.find_among(&all)
+                && own.find_among(&all)?
             {
-                // If saving fails now, the change is written to the disk later.
-                let _ = slot.store(Some(record)).await;
+                slot.store_eventually(Some(record)).await;
             }
         }
         Ok(())
@@ -139,7 +138,7 @@ impl Endpoints {
 
             let run = format!("{} {:?}", slot.key, record.interface.mac);
             if let Some(namespace) = &record.container.namespace
-                && namespace.open().await.is_some()
+                && namespace.open().await?.is_some()
             {
                 let is_due = missing.has_lasted(run, restore_delay(&record));
                 if is_due {
@@ -205,8 +204,7 @@ impl EndpointSlot {
         }
         self.state.forget_choices(|id| id == self.key).await;
 
-        // If saving fails now, the change is written to the disk later.
-        let _ = self.store(None).await;
+        self.store_eventually(None).await;
     }
 
     async fn restore(self, record: Record) {
@@ -224,8 +222,8 @@ impl EndpointSlot {
     /// Releases the addresses and names of a vanished container. After a failure the next check
     /// tries again.
     async fn collect(self, record: Option<Record>) {
-        if self.release(record.as_ref(), None).await.is_err() {
-            return;
+        if let Err(error) = self.release(record.as_ref(), None).await {
+            return tracing::info!(%error, interface = %self.key, "cannot release an ended container");
         }
 
         // Keep the record if Docker may start the container again, so that it then gets the same
@@ -243,6 +241,6 @@ impl EndpointSlot {
             );
         }
 
-        let _ = self.store(stopped).await;
+        self.store_eventually(stopped).await;
     }
 }

@@ -20,6 +20,7 @@ use weave_types::address::{Cidr, IpNetwork};
 use weave_types::owner::OwnerId;
 use weave_types::sources;
 
+use crate::degraded;
 use crate::record::{EndpointContainer, is_runtime_id};
 use crate::{Endpoints, Error, InterfaceRequest, Record, Runtime, WantedAddress};
 
@@ -322,8 +323,10 @@ impl Endpoints {
                     for mut before in done {
                         before.options.bandwidth = Some(before.limits());
                         before.chosen.sources = Some(before.sources().clone());
-                        // Ignore errors of the rollback, and report the original one.
-                        let _ = self.lock(before.key()).await.attach(before.into()).await;
+                        // The caller gets the original error, and `doctor` that of the rollback.
+                        let port = before.port.clone();
+                        let restored = self.lock(before.key()).await.attach(before.into()).await;
+                        degraded::ROLLBACK.record(&port, restored.map(drop));
                     }
                     return Err(error);
                 }

@@ -15,8 +15,6 @@ pub use weave_ipam::operations::AddressPreference;
 use weave_ipam::operations::ClaimOptions;
 use weave_names::containers;
 use weave_names::names::NameFilter;
-use weave_netlink::link::Link;
-use weave_node::policy::Labelling;
 use weave_node::{ContainerLife, NodeInput, ReportDetail, RequestError};
 use weave_node_handle::{AllocateOptions, NodeHandle};
 use weave_reconciler::HostHandle;
@@ -231,18 +229,6 @@ impl ControlPlane {
             name: name.map(str::to_owned),
         };
         self.node.remove_names(filter).await
-    }
-
-    /// Waits until source validation and network policy are enforced on a port, and other hosts
-    /// know about its container. Returns warnings.
-    pub(crate) async fn admit(
-        &self,
-        port: Link,
-        labels: Labelling,
-    ) -> Result<Vec<String>, RequestError> {
-        let ifindex = port.index;
-        let _stays_down = self.host.admit(port).await?;
-        self.node.admit_port(ifindex, labels).await
     }
 
     /// Forwards a container event from Docker to the node, which releases addresses and names in

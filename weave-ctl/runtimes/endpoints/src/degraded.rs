@@ -9,6 +9,10 @@ use weave_process::problems::{ContainerFeature, Problem};
 
 use crate::Endpoints;
 
+pub(crate) const ROLLBACK: ContainerFeature = ContainerFeature {
+    effect: "an interface keeps the sources and limits of a 'weave attach' that has failed",
+    advice: "repeat 'weave attach' with the settings that the container should have",
+};
 pub(crate) const NAMES: ContainerFeature = ContainerFeature {
     effect: "a name is missing from WeaveDNS",
     advice: "correct the name or alias, and create the container again",

@@ -59,17 +59,23 @@ impl EndpointSlot {
             None
         };
 
-        // Ignore a failure to save the record, since that is retried later. A failed release must
-        // be reported, because the address stays allocated.
-        let (_, released) = tokio::join!(self.store(after), self.release(Some(&before), gone));
+        // A failed release must be reported, because the address stays allocated.
+        let ((), released) = tokio::join!(
+            self.store_eventually(after),
+            self.release(Some(&before), gone)
+        );
 
         // If the container is still running, release its secondary ports too. CNI runtimes only
         // detach containers that have ended. After a failure, the periodic check tries again.
+        let release_others = async {
+            let links = self.state.nl.links().await?;
+            self.state.release_secondary_ports(&links).await
+        };
         if before.runtime != Runtime::Cni
             && before.container.may_run()
-            && let Ok(links) = self.state.nl.links().await
+            && let Err(error) = release_others.await
         {
-            let _ = self.state.release_secondary_ports(&links).await;
+            tracing::info!(%error, "a detached container's other interfaces keep their filters");
         }
 
         released.map(|()| note.into_iter().collect())
@@ -89,7 +95,7 @@ impl EndpointSlot {
 
         let ns = match &before.container.namespace {
             Some(namespace) if after.is_some() || before.interface.multicast_filter => {
-                namespace.open().await
+                namespace.open().await?
             }
             _ => None,
         };
@@ -113,7 +119,7 @@ impl EndpointSlot {
             detach::remove_addresses(&state.nl, &port, ns.as_ref(), &identity, &gone).await?;
         }
 
-        match state.enforce(after).await {
+        match state.enforce(after, None).await {
             // Only warn if network policy cannot be enforced. Source validation has already been
             // updated, so the addresses are safe to release.
             Err(Error::Control(RequestError::Internal(why))) => tracing::warn!(

@@ -7,6 +7,7 @@ use weave_api_types::v1::{self, ErrorCode};
 use weave_container_net::ContainerError;
 use weave_host_net::bandwidth::InvalidLimit;
 use weave_netlink::NetError;
+use weave_reconciler::AdmissionError;
 use weave_types::ipv6_range::ImpliedAddress;
 use weave_types::network::NetworkName;
 
@@ -129,6 +130,16 @@ impl From<ContainerError> for Error {
         match error {
             ContainerError::Net(error) => Self::Net(error),
             error => Self::Container(error),
+        }
+    }
+}
+
+impl From<AdmissionError> for Error {
+    fn from(error: AdmissionError) -> Self {
+        match error {
+            _ if error.is_gone() => Self::Net(NetError::NotAttached),
+            AdmissionError::Net(error) => Self::Net(error),
+            AdmissionError::Control(error) => Self::Control(error),
         }
     }
 }

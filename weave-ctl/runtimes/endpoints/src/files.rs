@@ -15,6 +15,9 @@ use weave_types::address::{IpNetwork, ipv4};
 
 use crate::{EndpointsState, Record};
 
+/// End of an extra host whose address Docker chooses.
+const HOST_GATEWAY: &str = ":host-gateway";
+
 /// Files on the host that are mounted into a container, and what its runtime has written into them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -54,10 +57,17 @@ impl ContainerFiles {
             return Ok(());
         };
 
-        let present = hosts_file::read(&path).unwrap_or_default();
-        let parse = |line: &String| match line.strip_suffix(":host-gateway") {
-            // Docker has already resolved `host-gateway`, so copy the address from the current
-            // file.
+        let failed = |error| NetError::kernel(format!("rewrite {}", path.display()), error);
+
+        // Only the file has the address that Docker has found for `host-gateway`.
+        let mut lines = given.iter().chain(&self.extra_hosts);
+        let present = if lines.any(|line| line.ends_with(HOST_GATEWAY)) {
+            hosts_file::read(&path).map_err(failed)?
+        } else {
+            Default::default()
+        };
+
+        let parse = |line: &String| match line.strip_suffix(HOST_GATEWAY) {
             Some(name) => format!("{name}:{}", hosts_file::address_of(&present, name)?)
                 .parse()
                 .ok(),
@@ -71,8 +81,7 @@ impl ContainerFiles {
 
         let addresses: Vec<IpAddr> = addresses.iter().map(IpNetwork::ip).collect();
         let text = hosts_file::text(&addresses, self.fqdn.as_deref(), &self.hostname, &hosts);
-        hosts_file::rewrite(&path, &text)
-            .map_err(|error| NetError::kernel(format!("rewrite {}", path.display()), error))
+        hosts_file::rewrite(&path, &text).map_err(failed)
     }
 
     /// Removes WeaveDNS from `resolv.conf`. Returns a message for the user if that fails.

@@ -63,7 +63,7 @@ impl EndpointSlot {
         // Stop the container from using the addresses before anyone else can get them.
         if let Some(port) = self.port().await?
             && let Some(namespace) = &before.container.namespace
-            && let Some(ns) = namespace.open().await
+            && let Some(ns) = namespace.open().await?
         {
             former_addresses::remove(&self.state.nl, &ns, &port, |ip| ips.contains(&ip)).await?;
         }

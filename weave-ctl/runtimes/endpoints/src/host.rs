@@ -97,19 +97,23 @@ impl Endpoints {
             return Ok(HostAddresses { addresses });
         };
 
-        // Undo what was done. Errors are ignored here, so that the first one is reported.
+        // Undo what was done. Errors are only logged here, so that the first one is reported.
         let exposed = control.host.addresses(Use::Service);
         for address in addresses
             .into_iter()
             .filter(|address| !has(&exposed, *address))
         {
-            if let Some(name) = &request.name {
-                let _ = control
+            if let Some(name) = &request.name
+                && let Err(error) = control
                     .remove_names(OWNER, Some(address.ip()), Some(name))
-                    .await;
+                    .await
+            {
+                tracing::warn!(%error, %name, "the name of an address that is not exposed remains");
             }
-            if !has(&owned, address) {
-                let _ = self.release_host_address(address).await;
+            if !has(&owned, address)
+                && let Err(error) = self.release_host_address(address).await
+            {
+                tracing::warn!(%error, %address, "an address that is not exposed stays allocated");
             }
         }
 

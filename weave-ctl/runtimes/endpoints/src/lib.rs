@@ -39,10 +39,12 @@ pub mod host;
 mod namespace;
 mod networks;
 mod past;
+pub mod reconnect;
 mod record;
 mod secondary;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 
@@ -56,11 +58,13 @@ use parking_lot::Mutex;
 pub use record::{Assigned, EndpointContainer, Options, Record, Runtime, UserChoices};
 use serde_json::Value;
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
+use weave_api_types::Notice;
 use weave_container_net::detach::InterfaceDeleter;
-use weave_host_net::ipv6;
+use weave_host_net::{bridge, ipv6};
 use weave_netlink::link::Link;
 use weave_netlink::{NetError, Netlink};
 use weave_node::RequestError;
+use weave_process::problems;
 pub use weave_reconciler::PendingInterface;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 use weave_types::ipv6_range::Ipv6Range;
@@ -138,7 +142,9 @@ impl Endpoints {
         let past = saved
             .extract_if(.., |key, _| key.starts_with(past::PREFIX))
             .filter_map(|(key, value)| {
-                let entry = serde_json::from_value(value).ok()?;
+                let entry = serde_json::from_value(value)
+                    .inspect_err(|error| report_damaged(&key, error))
+                    .ok()?;
                 Some((key.strip_prefix(past::PREFIX)?.to_owned(), entry))
             });
         let past = Mutex::new(past.collect());
@@ -151,7 +157,7 @@ impl Endpoints {
                     await_description(&settings, &control, &record);
                     records.insert(key, record);
                 }
-                Err(error) => tracing::warn!(%error, %key, "ignoring a damaged record"),
+                Err(error) => report_damaged(&key, &error),
             }
         }
 
@@ -239,8 +245,11 @@ impl Endpoints {
 
     /// Waits until the interfaces that existed at the start have their records.
     pub async fn adopted(&self) {
-        // Waiting cannot fail, because the sender lives as long as `self`.
         let mut is_adopted = self.0.is_adopted.subscribe();
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the sender lives as long as `self`"
+        )]
         let _ = is_adopted.wait_for(|is_adopted| *is_adopted).await;
     }
 
@@ -315,12 +324,21 @@ impl EndpointSlot {
             return Ok(None);
         };
 
-        nl.rename(&renamed, &record.port).await?;
+        // This leaves the port down, and the reconciler opens it again.
+        bridge::rename(nl, &renamed, &record.port).await?;
         let fault = format!("{} had been renamed to {}", record.port, renamed.name);
         let repairs = self.state.control.host.repairs();
         repairs.add("container", &fault, Ok::<_, NetError>(()));
 
         nl.find_link(&record.port).await
+    }
+
+    /// Like [`Self::store`], for callers that have nobody to tell of a failing disk. The node
+    /// reports that, and saves the change once it can.
+    async fn store_eventually(&self, record: Option<Record>) {
+        if let Err(error) = self.store(record).await {
+            tracing::debug!(%error, interface = %self.key, "a record is not saved yet");
+        }
     }
 
     /// Replaces or removes the record. If writing to disk fails, the change still takes effect in
@@ -347,6 +365,13 @@ impl EndpointSlot {
         let value = record.and_then(|record| serde_json::to_value(record).ok());
         self.state.control.save(&self.key, value).await
     }
+}
+
+fn report_damaged(key: &str, error: &impl Display) {
+    tracing::warn!(%error, %key, "ignoring a damaged record");
+
+    let text = format!("the saved record of the interface {key} is damaged: {error}");
+    problems::set_passing_notice(key, Notice::NotAttached(text));
 }
 
 /// Tells WeaveDNS to expect names for a plugin interface whose container hasn't been inspected in

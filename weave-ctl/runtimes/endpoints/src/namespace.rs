@@ -33,11 +33,13 @@ impl SavedNamespace {
     /// # Errors
     /// If the namespace cannot be entered.
     pub async fn of(ns: &Netns, path: &str) -> Result<Self, NetError> {
+        let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
+
         Ok(Self {
             path: path.to_owned(),
             inode: ns.id().ino,
             cookie: ns.cookie().await?,
-            boot: std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default(),
+            boot: boot.map_err(|error| NetError::kernel("read the ID of this boot", error))?,
             seen_by: std::process::id(),
         })
     }
@@ -49,55 +51,56 @@ impl SavedNamespace {
     }
 
     /// Opens the namespace; `None` if its path leads to another one, or to none.
-    pub async fn open(&self) -> Option<Netns> {
-        let ns = self.at_path()?;
-        Self::of(&ns, &self.path).await.ok()?.is(self).then_some(ns)
+    ///
+    /// # Errors
+    /// If that cannot be told now.
+    pub async fn open(&self) -> Result<Option<Netns>, NetError> {
+        let Some(ns) = self.at_path()? else {
+            return Ok(None);
+        };
+        Ok(Self::of(&ns, &self.path).await?.is(self).then_some(ns))
     }
 
-    /// Returns whether the path still leads to a namespace with the same inode number.
+    /// Returns false only if the path is known not to lead to a namespace with the same inode
+    /// number.
     pub(crate) fn may_exist(&self) -> bool {
-        self.at_path().is_some()
+        !matches!(self.at_path(), Ok(None))
     }
 
     /// Looks for this namespace in `all`, and adopts the path at which it was found. Returns
     /// whether it was found.
-    pub(crate) fn find_among(&mut self, all: &[FoundNamespace]) -> bool {
-        let found = all
-            .iter()
-            .find(|found| found.id.ino == self.inode)
-            .and_then(FoundNamespace::open);
-        let Some(found) = found else { return false };
+    pub(crate) fn find_among(&mut self, all: &[FoundNamespace]) -> Result<bool, NetError> {
+        let found = all.iter().find(|found| found.id.ino == self.inode);
+        let Some(found) = found.map_or(Ok(None), FoundNamespace::open)? else {
+            return Ok(false);
+        };
 
         self.path = found.path;
-        true
+        Ok(true)
     }
 
-    pub(crate) fn at_path(&self) -> Option<Netns> {
-        let own = Netns::open(Path::new(&self.path))
-            .ok()
-            .filter(|ns| ns.id().ino == self.inode);
+    /// Opens the path as this process, the host or the process that has recorded it sees it, if it
+    /// leads to a namespace with the same inode number.
+    pub(crate) fn at_path(&self) -> Result<Option<Netns>, NetError> {
+        for root in ["/", HOST_ROOT, &format!("/proc/{}/root", self.seen_by)] {
+            let opened = namespaces::if_present(Netns::open_below(Path::new(root), &self.path))?;
+            if let Some(ns) = opened.filter(|ns| ns.id().ino == self.inode) {
+                return Ok(Some(ns));
+            }
+        }
 
-        own.or_else(|| self.below(HOST_ROOT))
-            .or_else(|| self.below(&format!("/proc/{}/root", self.seen_by)))
-    }
-
-    /// Opens the path below another root directory, if it leads to a namespace with the same inode
-    /// number.
-    fn below(&self, root: &str) -> Option<Netns> {
-        Netns::open_below(root.as_ref(), &self.path)
-            .ok()
-            .filter(|ns| ns.id().ino == self.inode)
+        Ok(None)
     }
 
     /// Opens the namespace, and corrects a path that is valid only in the mount or PID namespace of
     /// a command.
     pub(crate) async fn locate(&mut self) -> Result<Netns, Error> {
         if !self.may_exist() {
-            self.find_among(&namespaces::all().await?);
+            self.find_among(&namespaces::all().await?)?;
         }
 
         self.open()
-            .await
+            .await?
             .ok_or_else(|| Error::NoNamespace(self.path.clone()))
     }
 }

@@ -130,11 +130,9 @@ pub enum PolicyRequest {
     Apply(Vec<Document>),
     Delete(Vec<DocumentId>),
     /// Labels the port with this interface index. The request fails if the container must not be
-    /// attached, because its rules cannot be enforced.
-    Admit(u32, Labelling),
-    /// Waits until this host enforces the rules of the container behind this port on its secondary
-    /// ports.
-    AdmitSecondary(u32),
+    /// attached, because its rules cannot be enforced. Without labels, it only waits until this host
+    /// enforces the container's rules on all its ports.
+    Admit(u32, Option<Labelling>),
     /// Prepares addresses for use by the bridge. The host's own traffic cannot be quarantined, so
     /// the request fails unless the affected hosts confirm that they no longer attribute the
     /// addresses to a container.

@@ -35,9 +35,9 @@ pub(super) enum WaitSubject {
     Documents,
     /// Port that is being attached, by its interface index.
     Port(u32),
-    /// Secondary ports of the container behind this port. Only the local rules are awaited, because
-    /// other hosts are not affected.
-    SecondaryPorts(u32),
+    /// Port whose labels stay the same. Only the local rules are awaited, because other hosts are
+    /// not affected.
+    LocalPort(u32),
     /// Addresses that the bridge is about to get.
     HostAddresses(Vec<IpAddr>),
 }
@@ -56,7 +56,7 @@ pub(super) struct EnforcementWaiter {
 impl EnforcementWaiter {
     fn port(&self) -> Option<u32> {
         match self.subject {
-            WaitSubject::Port(ifindex) | WaitSubject::SecondaryPorts(ifindex) => Some(ifindex),
+            WaitSubject::Port(ifindex) | WaitSubject::LocalPort(ifindex) => Some(ifindex),
             WaitSubject::Changes | WaitSubject::Documents | WaitSubject::HostAddresses(_) => None,
         }
     }
@@ -86,9 +86,9 @@ impl Policy {
             WaitSubject::Port(_) if self.has_policies() && self.channel.has_unsent_containers() => {
                 None
             }
-            WaitSubject::Port(_)
-            | WaitSubject::HostAddresses(_)
-            | WaitSubject::SecondaryPorts(_) => Some(PendingDelivery::default()),
+            WaitSubject::Port(_) | WaitSubject::HostAddresses(_) | WaitSubject::LocalPort(_) => {
+                Some(PendingDelivery::default())
+            }
         };
 
         self.waiters.push(EnforcementWaiter {
@@ -198,7 +198,7 @@ impl Policy {
             return Ok(None);
         };
 
-        if let WaitSubject::SecondaryPorts(_) = waiter.subject {
+        if let WaitSubject::LocalPort(_) = waiter.subject {
             return Ok(Some(warnings));
         }
         if let WaitSubject::HostAddresses(addresses) = &waiter.subject {

@@ -7,6 +7,7 @@ use weave_api_types::v1::{Done, Error};
 use weave_cni::execute::Cni;
 use weave_endpoints::Endpoints;
 use weave_endpoints::host::{AddHostAddresses, HostAddresses, RemoveHostAddresses};
+use weave_endpoints::reconnect::{ReconnectPort, ReconnectedPort};
 use weave_firewall::service::{Service, ServiceDirection, ServiceTarget};
 use weave_inspect::Inspector;
 use weave_inspect::messages::{ClusterView, Outcome, RunProbe, Wanted};
@@ -55,6 +56,7 @@ pub(crate) fn routes() -> ApiRoutes<Arc<HostApiState>> {
         .with(endpoints::attach)
         .with(endpoints::detach)
         .with(endpoints::name)
+        .with(reconnect)
         .with_raw(endpoints::CNI, endpoints::describe_cni, endpoints::run_cni)
 }
 
@@ -75,6 +77,13 @@ async fn remove_addresses(
     request: RemoveHostAddresses,
 ) -> Result<HostAddresses, Error> {
     Ok(host.endpoints.remove_host_addresses(request).await?)
+}
+
+async fn reconnect(
+    host: Arc<HostApiState>,
+    request: ReconnectPort,
+) -> Result<ReconnectedPort, Error> {
+    Ok(host.endpoints.reconnect(request).await?)
 }
 
 fn targets(texts: &[String]) -> Result<Vec<ServiceTarget>, Error> {

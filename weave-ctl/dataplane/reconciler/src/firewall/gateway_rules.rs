@@ -5,11 +5,10 @@ use std::collections::BTreeSet;
 use tokio::sync::{Mutex, watch};
 use weave_firewall::managed::ManagedTable;
 use weave_firewall::named_gateways;
-use weave_netlink::NetError;
+use weave_netlink::{NetError, Netlink};
 use weave_types::address::IpNetwork;
 
 use crate::Repairs;
-use crate::handle::SharedHost;
 
 /// The nftables table for the gateways, and the subnets from which it is generated.
 pub(crate) struct GatewayRules {
@@ -42,26 +41,30 @@ impl GatewayRules {
     }
 
     /// Writes the table, unless it is known to be current.
-    pub(crate) async fn install(&self, host: &SharedHost) -> Result<(), NetError> {
+    pub(crate) async fn install(
+        &self,
+        nl: &Netlink,
+        options: &weave_config::Config,
+    ) -> Result<(), NetError> {
         let mut table = self.table.lock().await;
         let Some(subnets) = self.subnets.borrow().clone() else {
             return Ok(());
         };
 
-        let bridge = host.nl.link(&host.config.options.weave_bridge).await?;
+        let bridge = nl.link(&options.weave_bridge).await?;
         let script = named_gateways::script(
             &bridge.name,
             bridge.mac.unwrap_or_default(),
-            &host.config.options.docker_bridge,
+            &options.docker_bridge,
             &subnets,
         );
 
-        table.set(host.nl.ns(), script).await.map(drop)
+        table.set(nl.ns(), script).await.map(drop)
     }
 
     /// Writes the table again if another program has changed it.
-    pub(crate) async fn repair(&self, host: &SharedHost, repairs: &mut Repairs) {
-        if let Some(result) = self.table.lock().await.repair(host.nl.ns()).await {
+    pub(crate) async fn repair(&self, nl: &Netlink, repairs: &mut Repairs) {
+        if let Some(result) = self.table.lock().await.repair(nl.ns()).await {
             repairs.add(
                 "rules",
                 "the firewall rules of Docker's bridges had been changed",

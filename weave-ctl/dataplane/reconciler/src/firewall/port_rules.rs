@@ -28,6 +28,8 @@ pub(crate) struct PortRules {
 
 struct InstalledPortRules {
     table: ManagedTable,
+    /// Whether the table was generated from the latest neighbours.
+    is_current: bool,
     /// Whether the failure to install the rules has been logged.
     failure_logged: bool,
 }
@@ -51,6 +53,7 @@ impl PortRules {
             })),
             installed: Arc::new(Mutex::new(InstalledPortRules {
                 table: ManagedTable::new(mesh_ports::TABLES),
+                is_current: false,
                 failure_logged: false,
             })),
             encrypted: watch::Sender::default(),
@@ -64,6 +67,7 @@ impl PortRules {
         match self.nl.links().await {
             Ok(links) => self.install_for(&links, ports).await,
             Err(error) => {
+                self.installed.lock().await.is_current = false;
                 tracing::warn!(%error, "the firewall rules for weave's ports were not updated")
             }
         }
@@ -91,7 +95,8 @@ impl PortRules {
                 rules.update(&ports).await;
             }
 
-            rules.installed.lock().await.table.is_installed()
+            let installed = rules.installed.lock().await;
+            installed.is_current && installed.table.is_installed()
         }
     }
 
@@ -107,6 +112,7 @@ impl PortRules {
         let script = mesh_ports::script(&self.nl, links, ports).await;
 
         let mut installed = self.installed.lock().await;
+        installed.is_current = true;
         match installed.table.set(self.nl.ns(), Some(script)).await {
             Ok(_) => installed.failure_logged = false,
             Err(_) if installed.failure_logged => {}

@@ -42,19 +42,19 @@ pub(super) async fn containers<'a>(
     nl: &Netlink,
     world: &'a World,
     ports: Vec<u32>,
-) -> Vec<PolicedContainer<'a>> {
+) -> Result<Vec<PolicedContainer<'a>>, NetError> {
     let mut namespaces = weave_container_net::namespaces::NamespaceFinder::default();
     let mut found = Vec::new();
     for ifindex in ports {
         if let Some(port) = world.ports.get(&ifindex)
             && let Some(nsid) = port.netns_id
-            && let Some(ns) = namespaces.open(nl, nsid).await
+            && let Some(ns) = namespaces.open(nl, nsid).await?
         {
             found.push(PolicedContainer { ifindex, port, ns });
         }
     }
 
-    found
+    Ok(found)
 }
 
 /// Returns the flows in a namespace's connection tracking table for which `is_wanted` returns true.
@@ -205,7 +205,9 @@ pub(super) async fn end_forbidden(
     })
     .await;
     if let Err(error) = deleted {
-        tracing::warn!(%error, "UDP flows that network policy forbids now may go on in one direction");
+        for container in containers {
+            RESETS.record_at(container.ifindex, Err(&error));
+        }
     }
 }
 
@@ -270,9 +272,10 @@ impl PolicedContainer<'_> {
 
             block_in_place(|| {
                 for connection in all.iter().filter(|connection| connection.protocol == TCP) {
-                    // Ignore a failure. Without the reset, the other end notices through a timeout.
-                    let _ =
-                        enforcer.permit_reset(self.ifindex, connection.local, connection.remote);
+                    let SocketConnection { local, remote, .. } = *connection;
+                    if let Err(error) = enforcer.permit_reset(self.ifindex, local, remote) {
+                        tracing::debug!(%error, %remote, "a peer gets no reset, and will time out");
+                    }
                 }
             });
 

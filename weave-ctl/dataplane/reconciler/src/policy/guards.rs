@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_container_net::container_guard::{self, ContainerGuard};
-use weave_container_net::namespaces;
-use weave_netlink::{NetError, Netlink};
+use weave_container_net::namespaces::NamespaceFinder;
+use weave_netlink::{NetError, Netlink, Netns};
 use weave_node::policy::ContainerInterfaces;
 use weave_policy::world::World;
 
@@ -26,18 +26,18 @@ impl GuardEntry {
         nl: &Netlink,
         world: &World,
         nsid: i32,
-    ) -> Option<ContainerGuard> {
+    ) -> Result<Option<ContainerGuard>, NetError> {
         let mut guard = self.guard.clone();
         let mut is_same_container = false;
         for (ifindex, _) in world.ports_beside(self.port) {
-            let Ok(Some(link)) = nl.link_by_index(ifindex).await else {
+            let Some(link) = nl.link_by_index(ifindex).await? else {
                 continue;
             };
             is_same_container |= ifindex == self.port && link.peer_nsid == Some(nsid);
             guard.interfaces.extend(link.peer);
         }
 
-        is_same_container.then_some(guard)
+        Ok(is_same_container.then_some(guard))
     }
 }
 
@@ -59,7 +59,8 @@ impl ContainerGuards {
     }
 
     /// Updates the guards to match a snapshot whose ports already have their filters. Returns the
-    /// ports of the sandboxes whose guard could not be installed, with the reason.
+    /// ports of the sandboxes whose guard could not be installed, with the reason. The next update
+    /// repeats each change that has failed.
     pub(super) async fn update(
         &mut self,
         nl: &Netlink,
@@ -78,34 +79,57 @@ impl ContainerGuards {
         self.0.retain(|nsid, _| in_use.contains(nsid));
 
         let changes = self.changes(world, interfaces);
-        let mut containers = namespaces::NamespaceFinder::default();
+        let mut containers = NamespaceFinder::default();
         for (nsid, wanted) in changes {
-            let container = containers.open(nl, nsid).await;
-            let Some(entry) = wanted else {
-                self.0.remove(&nsid);
-                if let Some(container) = container {
-                    record(world, nsid, &container_guard::remove(&container).await);
-                }
-                continue;
-            };
-
-            // Skip a container that has ended, or has no process yet.
-            let Some(container) = container else { continue };
-            let Some(guard) = entry.current_guard(nl, world, nsid).await else {
-                continue;
-            };
-
-            match guard.replace(&container).await {
-                Err(error) if entry.guard.limits_lookups => {
+            let changed = self.change(nl, &mut containers, world, nsid, wanted.clone());
+            match (changed.await, wanted) {
+                (Err(error), Some(entry)) if entry.guard.limits_lookups => {
                     failed.insert(entry.port, error.to_string());
-                    continue;
                 }
-                replaced => record(world, nsid, &replaced),
+                (changed, _) => record(world, nsid, &changed),
             }
-            self.0.insert(nsid, Some(entry));
         }
 
         failed
+    }
+
+    /// Writes or removes the guard of one container.
+    async fn change(
+        &mut self,
+        nl: &Netlink,
+        containers: &mut NamespaceFinder,
+        world: &World,
+        nsid: i32,
+        wanted: Option<GuardEntry>,
+    ) -> Result<(), NetError> {
+        match (containers.open(nl, nsid).await?, wanted) {
+            (container, None) => {
+                if let Some(container) = container {
+                    self.lift(&container).await?;
+                }
+                self.0.remove(&nsid);
+            }
+            // The container has ended, or has no process yet.
+            (None, Some(_)) => {}
+            (Some(container), Some(entry)) => {
+                if let Some(guard) = entry.current_guard(nl, world, nsid).await? {
+                    guard.replace(&container).await?;
+                    self.0.insert(nsid, Some(entry));
+                }
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Removes the guard of a container, if it has one. Having `self` shows that no update is in
+    /// progress.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the one place that lifts a guard"
+    )]
+    pub(super) async fn lift(&self, ns: &Netns) -> Result<(), NetError> {
+        container_guard::remove(ns).await
     }
 
     /// Returns the changes by namespace ID: the guard to write, or `None` to remove it.

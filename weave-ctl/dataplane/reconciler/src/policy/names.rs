@@ -235,7 +235,7 @@ async fn sweep(
     tables: &PolicyTables,
     ports: Vec<u32>,
 ) -> anyhow::Result<()> {
-    let containers = connections::containers(nl, world, ports.clone()).await;
+    let containers = connections::containers(nl, world, ports.clone()).await?;
     for ifindex in ports {
         let flows = block_in_place(|| enforcer.flows.destinations(ifindex))?;
         let mut used: BTreeMap<_, _> = flows
@@ -247,11 +247,13 @@ async fn sweep(
             .iter()
             .find(|container| container.ifindex == ifindex)
         {
-            // Ignore a failure to list the sockets, as the flows still show what was used recently.
-            let sockets = container
-                .connections(MAX_SWEPT_SOCKETS)
-                .await
-                .unwrap_or_default();
+            // Sweep without the sockets too, or a container could keep addresses open by having
+            // too many. The flows still show what it has used recently.
+            let sockets = container.connections(MAX_SWEPT_SOCKETS).await;
+            let sockets = sockets.unwrap_or_else(|error| {
+                tracing::debug!(%error, "idle connections to expired addresses may be closed");
+                Vec::new()
+            });
             used.extend(
                 sockets
                     .iter()

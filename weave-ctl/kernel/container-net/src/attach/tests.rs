@@ -47,13 +47,15 @@ fn request<'a>(ns: &'a Netns, port: &'a str, addrs: &[&str]) -> AttachRequest<'a
         addrs: addresses(addrs),
         bridge: "weave",
         multicast_route: true,
-        limits: BandwidthLimits::default(),
     }
 }
 
-/// Attaches without an admission check, and returns the MAC address in the port's alias.
+/// Attaches as the daemon does, but without rules. Returns the MAC address in the port's alias.
 async fn attach(nl: &Netlink, request: &AttachRequest<'_>) -> Result<Mac, NetError> {
-    super::attach(nl, request, |_| std::future::ready(Ok::<_, NetError>(()))).await?;
+    let pair = prepare(nl, request).await?;
+    ip(nl.ns(), &format!("link set {} up", request.port)).await;
+    pair.configure().await?;
+
     Ok(nl.link(request.port).await?.identity().unwrap().mac)
 }
 
@@ -497,18 +499,13 @@ async fn a_pair_that_its_runtime_takes_back_is_not_created_again() {
         .unwrap();
 
     let request = request(&ns, "vethwepl1", &["10.32.0.2/12"]);
-    let take_back = |port| {
-        let nl = &nl;
-        async move { nl.delete(&port).await }
-    };
+    let pair = prepare_existing(&nl, &request).await.unwrap();
+    nl.delete(pair.port()).await.unwrap();
 
-    for moment in ["during the call", "before the call"] {
-        let result = reconfigure(&nl, &request, take_back).await;
-        assert!(
-            matches!(result, Err(NetError::NotAttached)),
-            "{moment}: {result:?}"
-        );
-    }
+    let during = pair.configure().await;
+    assert!(matches!(during, Err(NetError::NotAttached)), "{during:?}");
+    let before = prepare_existing(&nl, &request).await.map(drop);
+    assert!(matches!(before, Err(NetError::NotAttached)), "{before:?}");
 
     assert!(nl.find_link("vethwepl1").await.unwrap().is_none());
 }

@@ -3,15 +3,17 @@
 //! container is therefore found at once, however many others there are.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::PathBuf;
 
 use libc::NETLINK_ROUTE;
 use netlink_packet_core::NLM_F_ACK;
 use netlink_sys::Socket;
-use weave_netlink::netns::{NetnsId, path_of_pid};
-use weave_netlink::{Netlink, Netns, raw_netlink};
+use weave_netlink::netns::path_of_pid;
+use weave_netlink::{NetError, Netlink, Netns, raw_netlink};
+
+use super::{id_at, if_present, listing_failed};
 
 /// Finds namespaces by ID, and caches the path of each namespace that a search comes across. No
 /// namespace is kept open.
@@ -25,21 +27,28 @@ pub struct NamespaceFinder {
 impl NamespaceFinder {
     /// Opens the namespace to which the host of `nl` has assigned this ID (`Link::peer_nsid`);
     /// `None` if its container has ended.
-    pub async fn open(&mut self, nl: &Netlink, nsid: i32) -> Option<Netns> {
-        match self.by_nsid.get(&nsid).map(|path| Netns::open(path)) {
-            Some(Ok(ns)) if nl.nsid_of(&ns).await.ok() == Some(Some(nsid)) => return Some(ns),
-            None if self.is_complete => return None,
-            // The cached path may belong to a process that has ended while its container lives on,
-            // so forget it and search again.
-            _ => self.by_nsid.remove(&nsid),
-        };
+    ///
+    /// # Errors
+    /// If that cannot be told now.
+    pub async fn open(&mut self, nl: &Netlink, nsid: i32) -> Result<Option<Netns>, NetError> {
+        match self.by_nsid.get(&nsid) {
+            None if self.is_complete => return Ok(None),
+            None => {}
+            Some(path) => {
+                if let Some(ns) = if_present(Netns::open(path))?
+                    && nl.nsid_of(&ns).await? == Some(nsid)
+                {
+                    return Ok(Some(ns));
+                }
+
+                // The cached path may belong to a process that has ended while its container lives
+                // on, so forget it and search again.
+                self.by_nsid.remove(&nsid);
+            }
+        }
 
         let mut finder = std::mem::take(self);
-        let (found, finder) = nl
-            .ns()
-            .run(move || (finder.search(nsid), finder))
-            .await
-            .ok()?;
+        let (found, finder) = nl.ns().run(move || (finder.search(nsid), finder)).await?;
         *self = finder;
         found
     }
@@ -49,40 +58,37 @@ impl NamespaceFinder {
         self.is_complete = false;
     }
 
-    fn search(&mut self, wanted: i32) -> Option<Netns> {
-        let socket = Socket::new(NETLINK_ROUTE).ok()?;
-        let processes = super::pids()
-            .ok()?
-            .into_iter()
-            .rev()
-            .map(|pid| PathBuf::from(path_of_pid(pid)));
+    fn search(&mut self, wanted: i32) -> Result<Option<Netns>, NetError> {
+        let socket = Socket::new(NETLINK_ROUTE).map_err(listing_failed)?;
+        let processes = super::pids().map_err(listing_failed)?.into_iter().rev();
+        let processes = processes.map(|pid| PathBuf::from(path_of_pid(pid)));
+        let named = super::named().map_err(listing_failed)?.into_iter();
 
         let mut seen = BTreeSet::new();
-        for path in processes.chain(super::named().ok()?.into_iter().map(|(_, path)| path)) {
-            let is_new = fs::metadata(&path).is_ok_and(|file| !seen.contains(&NetnsId::of(&file)));
-            if !is_new {
+        for path in processes.chain(named.map(|(_, path)| path)) {
+            if id_at(&path)?.is_none_or(|id| seen.contains(&id)) {
                 continue;
             }
-            let Ok(ns) = Netns::open(&path) else {
+            let Some(ns) = if_present(Netns::open(&path))? else {
                 continue;
             };
 
             let is_first_visit = seen.insert(ns.id());
-            if is_first_visit && let Some(nsid) = nsid_of(&socket, &ns) {
+            if is_first_visit && let Some(nsid) = nsid_of(&socket, &ns).map_err(listing_failed)? {
                 self.by_nsid.insert(nsid, path);
                 if nsid == wanted {
-                    return Some(ns);
+                    return Ok(Some(ns));
                 }
             }
         }
 
         self.is_complete = true;
-        None
+        Ok(None)
     }
 }
 
 /// A blocking version of [`Netlink::nsid_of`]. The constants are from `linux/net_namespace.h`.
-fn nsid_of(socket: &Socket, ns: &Netns) -> Option<i32> {
+fn nsid_of(socket: &Socket, ns: &Netns) -> io::Result<Option<i32>> {
     const NETNSA_NSID: u16 = 1;
     const NETNSA_FD: u16 = 3;
     /// `struct rtgenmsg` with its padding.
@@ -93,13 +99,12 @@ fn nsid_of(socket: &Socket, ns: &Netns) -> Option<i32> {
     let request = raw_netlink::request(libc::RTM_GETNSID, NLM_F_ACK, 0, &body);
 
     let mut nsid = None;
-    let answered = raw_netlink::exchange(socket, &request, |answer| {
+    raw_netlink::exchange(socket, &request, |answer| {
         nsid = raw_netlink::find_array(
             answer.body.get(HEADER.len()..).unwrap_or_default(),
             NETNSA_NSID,
         );
-    });
+    })?;
 
-    answered.ok()?;
-    nsid.map(i32::from_ne_bytes).filter(|nsid| *nsid >= 0)
+    Ok(nsid.map(i32::from_ne_bytes).filter(|nsid| *nsid >= 0))
 }

@@ -134,6 +134,10 @@ async fn install(nl: &Netlink, port: &Link, limits: BandwidthLimits) -> Result<(
     };
 
     tc::set_bucket(nl, &ifb, limits.egress, frame).await?;
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "this is the queue of a port, not the port"
+    )]
     nl.set_up(&ifb).await?;
     if !tc::has_redirection(nl, port).await? {
         tc::redirect(nl, port, &ifb).await?;

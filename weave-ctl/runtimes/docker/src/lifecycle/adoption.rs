@@ -5,7 +5,7 @@
 //! weave bridge.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,12 +13,11 @@ use anyhow::{Context as _, Result, bail};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use weave_container_net::container_guard::ContainerGuard;
-use weave_container_net::{docker_veth, plugin_pair};
+use weave_container_net::{docker_veth, namespaces, plugin_pair};
 use weave_containers::{AddressRequest, ContainerId, StartRefusal, StartingContainer};
 use weave_endpoints::{EndpointSlot, Endpoints, InterfaceRequest, Record, Runtime, WantedAddress};
 use weave_names::containers::DnsClient;
 use weave_netlink::link::Link;
-use weave_netlink::netns::HOST_ROOT;
 use weave_netlink::{Mac, Netlink, Netns};
 use weave_types::address::Cidr;
 
@@ -149,6 +148,8 @@ impl VethAdoption {
         self.turn = Some(Arc::new(turn));
 
         self.bridge = self.host.open_gateway(self.request.address).await?.index;
+        // The later steps would take each container for a restricted one.
+        self.host.endpoints.control().host.policy().known().await;
 
         let earlier = docker_veth::waiting(self.netlink(), self.bridge).await?;
         self.earlier_veths = earlier.iter().map(|veth| veth.index).collect();
@@ -156,7 +157,7 @@ impl VethAdoption {
         Ok(())
     }
 
-    async fn filter(&self) -> NetworkFilter {
+    async fn filter(&self) -> Result<NetworkFilter> {
         let subnet = self.request.address.network().range();
         let records = self
             .host
@@ -172,19 +173,19 @@ impl VethAdoption {
         let ports = self
             .netlink()
             .links_where(|port| docker_veth::is_adopted(&port.name))
-            .await;
-        let ports: BTreeSet<String> = ports.into_iter().flatten().map(|port| port.name).collect();
+            .await?;
+        let ports: BTreeSet<String> = ports.into_iter().map(|port| port.name).collect();
         let connected = records
             .into_iter()
             .filter(|record| ports.contains(&record.port));
 
-        NetworkFilter {
+        Ok(NetworkFilter {
             id: self.request.network_id.clone(),
             name: self.network.name.clone().unwrap_or_default(),
             connected: connected
                 .map(|record| ContainerId::new(record.container.id))
                 .collect(),
-        }
+        })
     }
 
     pub(super) async fn find_starting(
@@ -194,12 +195,12 @@ impl VethAdoption {
         self.data_root =
             internals::current_data_root(data_roots, self.host.docker.as_ref()).await?;
 
-        let (root, filter) = (self.data_root.clone(), self.filter().await);
+        let (root, filter) = (self.data_root.clone(), self.filter().await?);
         let containers = spawn_blocking(move || starting::with_namespace(&root, &filter)).await??;
 
         for container in containers {
             // Skip a container whose namespace is gone, as Docker may have given up on starting it.
-            if let Ok(ns) = Netns::open_below(Path::new(HOST_ROOT), &container.netns_path) {
+            if let Some(ns) = namespaces::mounted_at(&container.netns_path)? {
                 let facts = self.facts_about(&container);
                 self.starting.push(CandidateContainer {
                     container,
@@ -219,7 +220,7 @@ impl VethAdoption {
     /// Finds the containers that Docker is starting but that have no namespace yet. Only those
     /// whose start weave might have to refuse are returned.
     pub(super) async fn find_hidden(&self, is_api_serving: bool) -> Result<Vec<StartingContainer>> {
-        let (root, filter) = (self.data_root.clone(), self.filter().await);
+        let (root, filter) = (self.data_root.clone(), self.filter().await?);
         let stopped = spawn_blocking(move || starting::stopped(&root, &filter)).await??;
 
         let mut hidden = Vec::new();
@@ -253,17 +254,19 @@ impl VethAdoption {
             ..Default::default()
         };
 
-        // Ignore an error: invalid labels are treated as if the labels were unknown.
-        let _ = container.label(&mut described);
+        if let Err(error) = container.label(&mut described) {
+            tracing::debug!(%error, "a starting container's labels count as unknown");
+        }
         let workload = described
             .labels
             .as_ref()
             .map(|labels| labels.workload.as_ref());
 
         let policy = self.host.policy();
-        let is_limited = workload
-            .zip(policy.as_ref())
-            .is_some_and(|(workload, world)| world.limits_lookups_of(workload));
+        let is_limited = policy.as_ref().is_none_or(|world| match workload {
+            Some(workload) => world.limits_lookups_of(workload),
+            None => world.closes_unknown(),
+        });
         let is_restricted = policy.is_none_or(|world| world.enforced_on(workload).is_some());
 
         StartingContainer {
@@ -320,14 +323,16 @@ impl VethAdoption {
 
     pub(super) async fn serve_starting(&self) {
         for CandidateContainer { container, ns, .. } in &self.starting {
-            // Ignore a failure here. The later step that serves DNS for the container's endpoint
-            // reports it.
+            // The later step that serves DNS for the container's endpoint reports a failure.
             let key = starting_key(&container.id);
-            let _ = self
+            if let Err(error) = self
                 .host
                 .dns
                 .serve(&key, ns.clone(), DnsClient::Unknown)
-                .await;
+                .await
+            {
+                tracing::debug!(%error, "a starting container has no DNS server yet");
+            }
         }
     }
 
@@ -405,7 +410,7 @@ impl VethAdoption {
         // created its namespace in the meantime. Search all of Docker's namespaces.
         let root = self.data_root.clone();
         for (id, path) in spawn_blocking(move || starting::namespaces(&root)).await?? {
-            if let Ok(ns) = Netns::open_below(Path::new(HOST_ROOT), &path)
+            if let Some(ns) = namespaces::mounted_at(&path)?
                 && self.netlink().nsid_of(&ns).await? == Some(nsid)
             {
                 return internals::container_in(self.data_root.clone(), id, path)

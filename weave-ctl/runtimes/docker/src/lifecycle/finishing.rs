@@ -11,7 +11,7 @@ use weave_container_net::plugin_pair::{self, PluginInterface};
 use weave_container_net::{ContainerError, gwbridge};
 use weave_containers::{ContainerId, EndpointId};
 use weave_docker_client::networks;
-use weave_endpoints::on_host;
+use weave_endpoints::{Error, on_host};
 use weave_host_net::device_names::GWBRIDGE;
 use weave_netlink::{Netlink, Netns, parse_mac, routes};
 use weave_process::problems::ContainerFeature;
@@ -39,7 +39,7 @@ pub(crate) async fn complete(
     ns: &Netns,
     container: &DockerContainer,
     trigger: FinishingTrigger,
-) -> Result<(), ContainerError> {
+) -> Result<(), Error> {
     let netlink = host.endpoints.netlink();
     let _only_one = host
         .endpoints
@@ -52,10 +52,11 @@ pub(crate) async fn complete(
     if routes::has_default(&guest).await?
         && let Some(port) = gwbridge::GwbridgePort::find(netlink, ns).await?
     {
-        if trigger == FinishingTrigger::Join {
-            port.confine_starting(&guest).await?;
-        }
         check_hairpin(&port, container);
+        if trigger == FinishingTrigger::Join {
+            let confinement = port.starting_confinement(&guest).await?;
+            host.endpoints.control().host.confine(confinement).await?;
+        }
     }
 
     correct_hosts(
@@ -70,11 +71,7 @@ pub(crate) async fn complete(
 /// Restricts the container with the full ID `id` to the addresses that Docker has recorded for it
 /// on `docker_gwbridge`. These replace the addresses that were read from inside the container while
 /// it was starting.
-pub(crate) async fn confine(
-    host: &DockerHost,
-    id: &ContainerId,
-    ns: &Netns,
-) -> Result<(), ContainerError> {
+pub(crate) async fn confine(host: &DockerHost, id: &ContainerId, ns: &Netns) -> Result<(), Error> {
     let Some(port) = gwbridge::GwbridgePort::find(host.endpoints.netlink(), ns).await? else {
         return Ok(());
     };
@@ -95,7 +92,8 @@ pub(crate) async fn confine(
         .ok_or_else(|| unanswered(format!("no MAC address on {GWBRIDGE}")))?;
     let addresses: Vec<_> = member.ipv4.into_iter().chain(member.ipv6).collect();
 
-    Ok(port.confine(mac, &addresses).await?)
+    let confinement = port.confinement(mac, addresses);
+    Ok(host.endpoints.control().host.confine(confinement).await?)
 }
 
 /// Removes an endpoint's lines from the hosts file of the container that it has left.

@@ -5,13 +5,13 @@
 //! namespace, to the later ones.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use tokio::time::{sleep, timeout};
-use weave_container_net::container_guard::{self, ContainerGuard};
+use weave_container_net::container_guard::ContainerGuard;
 use weave_container_net::{namespaces, plugin_pair};
 use weave_containers::{
     AddressRequest, EndpointId, JoinRequest, JoiningContainer, Restriction, SavedContainer,
@@ -19,7 +19,6 @@ use weave_containers::{
 };
 use weave_names::containers::DnsClient;
 use weave_netlink::link::Link;
-use weave_netlink::netns::HOST_ROOT;
 use weave_netlink::{NetError, Netlink, Netns, routes};
 
 use super::DockerHost;
@@ -175,16 +174,14 @@ impl StartJob {
                 .is_some_and(|world| world.restricts_port(ifindex)))
     }
 
-    fn mounted_namespace(&self) -> Option<Netns> {
-        // Open the path below the host's root. The daemon's service has its own mount namespace, in
-        // which Docker's mounts only appear if the host shares them.
-        Netns::open_below(Path::new(HOST_ROOT), &self.namespace_path).ok()
+    fn mounted_namespace(&self) -> Result<Option<Netns>, NetError> {
+        namespaces::mounted_at(&self.namespace_path)
     }
 
     /// Returns the container's network namespaces. Some runtimes have a second one for their own
     /// use.
     async fn namespaces(&mut self) -> Result<Vec<Netns>> {
-        if let Some(ns) = self.mounted_namespace() {
+        if let Some(ns) = self.mounted_namespace()? {
             return Ok(vec![ns]);
         }
 
@@ -218,7 +215,7 @@ impl StartJob {
         self.namespace_path.clone_from(&container.netns_path);
         self.container = Some(Arc::clone(&container));
 
-        Ok(identified(&container, self.mounted_namespace().is_some()))
+        Ok(identified(&container, self.mounted_namespace()?.is_some()))
     }
 
     async fn list_stopped(&self) -> Result<StartOutcome> {
@@ -272,7 +269,7 @@ impl StartJob {
 
     async fn announce(&self) -> Result<()> {
         let ns = self
-            .mounted_namespace()
+            .mounted_namespace()?
             .context("the network namespace is not visible")?;
         let ipv6 = self.host.endpoints.settings().ipv6;
 
@@ -355,7 +352,7 @@ impl StartJob {
         Ok(self
             .host
             .endpoints
-            .admit_secondary_ports(&self.port, pending)
+            .admit_secondary_ports(&self.port, pending, Vec::new())
             .await?)
     }
 
@@ -406,7 +403,7 @@ impl StartJob {
         }
 
         let ns = self
-            .mounted_namespace()
+            .mounted_namespace()?
             .context("the network namespace is not visible")?;
         let guest = Netlink::open(&ns).await?;
 
@@ -419,25 +416,23 @@ impl StartJob {
     }
 
     async fn admit_others(&mut self) -> Result<()> {
-        self.host
-            .endpoints
-            .admit_secondary_ports(&self.port, Vec::new())
-            .await?;
+        // Network policy doesn't know of a guard whose rules were removed before it could see the
+        // namespace.
+        let guarded = if self.has_guard {
+            self.namespaces().await?
+        } else {
+            Vec::new()
+        };
 
-        // If the rules were removed before network policy could see the namespace, it doesn't know
-        // about the guard, so remove the guard here.
-        if self.has_guard && !self.is_restricted().await? {
-            for ns in self.namespaces().await? {
-                container_guard::remove(&ns).await?;
-            }
-        }
-
-        Ok(())
+        let endpoints = &self.host.endpoints;
+        Ok(endpoints
+            .admit_secondary_ports(&self.port, Vec::new(), guarded)
+            .await?)
     }
 
     async fn configure(&self) -> Result<()> {
         let ns = self
-            .mounted_namespace()
+            .mounted_namespace()?
             .context("the network namespace is not visible")?;
         let container = self.container.clone().unwrap_or_default();
 

@@ -52,7 +52,7 @@ enum StepError {
     #[error(transparent)]
     Address(#[from] WeaveCidrError),
     #[error("it has no outbound traffic or published ports: {0}")]
-    GatewayBridge(ContainerError),
+    GatewayBridge(Error),
     #[error("{0}")]
     Engine(String),
 }
@@ -534,7 +534,7 @@ impl UpdateJob {
         Ok(())
     }
 
-    async fn configure(&self) -> Result<(), ContainerError> {
+    async fn configure(&self) -> Result<(), Error> {
         match finishing::complete(
             &self.host,
             &self.opened()?.ns,
@@ -544,7 +544,7 @@ impl UpdateJob {
         .await
         {
             // Docker is removing an interface. An event will follow and trigger another update.
-            Err(ContainerError::Net(NetError::NotAttached)) => Ok(()),
+            Err(Error::Net(NetError::NotAttached)) => Ok(()),
             completed => completed,
         }
     }
@@ -577,7 +577,7 @@ impl UpdateJob {
         let confined = finishing::confine(&self.host, &self.id, &self.opened()?.ns);
 
         match confined.await {
-            Err(error @ ContainerError::NoDocker { .. }) => Err(error.into()),
+            Err(error @ Error::Container(ContainerError::NoDocker { .. })) => Err(error.into()),
             confined => confined.map_err(StepError::GatewayBridge),
         }
     }
@@ -626,7 +626,10 @@ impl UpdateJob {
         } else {
             // `kill_if` opens the process before the check, so it never kills another process that
             // reuses the PID.
-            let killed = kill::kill_if(pid, || async { namespaces::belongs_to(pid, id) }).await;
+            let killed = kill::kill_if(pid, || async {
+                namespaces::belongs_to(pid, id).map_err(std::io::Error::other)
+            })
+            .await;
             killed.map_err(|error| {
                 NetError::kernel("kill the container's first process", error).into()
             })

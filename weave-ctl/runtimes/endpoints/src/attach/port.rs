@@ -1,25 +1,25 @@
 //! Applies a record to its port: MAC addresses, bandwidth limits, source addresses and labels.
 //!
-//! Each way of plugging in an interface goes through `admit`, which returns once source validation
-//! and network policy apply to the port.
+//! Each way of plugging in an interface leaves a new port down, and goes through `admit`. That asks
+//! the owner of the ports (`weave-ports`), which opens the port once its rules are in force.
 
 use std::net::IpAddr;
 
-use futures_util::TryFutureExt as _;
-use weave_container_net::attach::{AttachRequest, reconfigure};
+use weave_container_net::attach::{self, AttachRequest};
 use weave_container_net::{docker_veth, former_addresses, plugin_pair};
-use weave_host_net::bandwidth;
 use weave_host_net::identity::PortIdentity;
 use weave_host_net::marks::DeviceMark;
+use weave_host_net::pair;
 use weave_host_net::weave_link::WeaveLink;
 use weave_netlink::Netns;
 use weave_netlink::link::Link;
 use weave_node::policy::Labelling;
 use weave_policy::records::Endpoint;
+use weave_reconciler::Admission;
 use weave_types::address::IpNetwork;
 use weave_types::name::local_unicast;
 
-use crate::{EndpointsState, Error, Record};
+use crate::{EndpointsState, Error, Record, Runtime};
 
 /// Reasons why the labels of a container are unknown.
 const LABELS_LOST: &str = "they were lost with the data directory; attach the container again with its --label and --namespace";
@@ -38,7 +38,6 @@ impl EndpointsState {
             addrs: record.named_addresses().map(|own| own.cidr).collect(),
             bridge: &self.settings.bridge,
             multicast_route: record.options.multicast_route,
-            limits: record.limits(),
             sources: record.sources().clone(),
         }
     }
@@ -78,15 +77,15 @@ impl EndpointsState {
             let mut request = self.attach_request(record, ns);
             request.interface.multicast_filter = false;
             request.multicast_route = false;
-            reconfigure(&self.nl, &request, |port| {
-                self.admit(record, port).map_ok(drop)
-            })
-            .await?;
+
+            let pair = attach::prepare_existing(&self.nl, &request).await?;
+            self.admit(record, pair.port(), Some(ns)).await?;
+            pair.configure().await?;
         }
 
         let former: Vec<IpAddr> = record.inherited.iter().map(IpNetwork::ip).collect();
         former_addresses::allow(&self.nl, &record.port, &former).await?;
-        let warnings = self.enforce(record).await?;
+        let warnings = self.enforce(record, Some(ns)).await?;
 
         plugin_pair::set_up(ns, port, self.settings.ipv6).await?;
         former_addresses::add(ns, port, &former).await?;
@@ -94,8 +93,7 @@ impl EndpointsState {
         Ok(warnings)
     }
 
-    /// Makes Docker's veth the port of a record, and opens it once its rules are enforced. Returns
-    /// warnings.
+    /// Makes Docker's veth the port of a record, and has it opened. Returns warnings.
     pub(super) async fn adopt_veth(
         &self,
         record: &Record,
@@ -115,51 +113,78 @@ impl EndpointsState {
         )
         .await?;
 
-        let warnings = self.enforce(record).await?;
-        docker_veth::open(&self.nl, &record.port).await?;
+        self.enforce(record, None).await
+    }
+
+    /// Admits the port of an interface that needs no further configuration, and marks the port as
+    /// finished. Returns warnings.
+    pub(crate) async fn enforce(
+        &self,
+        record: &Record,
+        ns: Option<&Netns>,
+    ) -> Result<Vec<String>, Error> {
+        let port = self.nl.link(&record.port).await?;
+        let warnings = self.admit(record, &port, ns).await?;
+
+        if port.is_unfinished() {
+            pair::finish(&self.nl, &port).await?;
+        }
+        Ok(warnings)
+    }
+
+    /// Waits until a port has the limits, source addresses and labels of its record, and is open.
+    /// The container in `ns` loses its guard unless it has rules. Returns warnings.
+    pub(crate) async fn admit(
+        &self,
+        record: &Record,
+        port: &Link,
+        ns: Option<&Netns>,
+    ) -> Result<Vec<String>, Error> {
+        let labelling = self.labelling(record, port).await?;
+        let mut warnings = Vec::new();
+        if labelling == Labelling::Unknown(LABELS_LOST) {
+            warnings.push(format!("the container's labels are unknown: {LABELS_LOST}"));
+        }
+
+        // Docker's plugin creates its pair before it learns of the container, and gets the call
+        // `Join` before that container receives the other end.
+        let is_vacant = record.runtime == Runtime::Plugin
+            && !docker_veth::is_adopted(&port.name)
+            && port.peer_nsid.is_none();
+
+        let admission = Admission {
+            labelling: Some(labelling),
+            is_vacant,
+            limits: Some(record.limits()),
+            namespaces: ns.into_iter().cloned().collect(),
+            ..Admission::of(port.index)
+        };
+        warnings.extend(self.control.host.admit(admission).await?);
 
         Ok(warnings)
     }
 
-    /// Applies the limits, source addresses and labels of an existing port. Returns warnings.
-    pub(crate) async fn enforce(&self, record: &Record) -> Result<Vec<String>, Error> {
-        let port = self.nl.link(&record.port).await?;
-        bandwidth::set(&self.nl, &port, record.limits()).await?;
-        self.admit(record, port).await
-    }
+    /// Returns what network policy is told about the container of a record.
+    async fn labelling(&self, record: &Record, port: &Link) -> Result<Labelling, Error> {
+        let addresses = self.complete(&record.networks());
+        let addresses = addresses.iter().map(IpNetwork::ip).collect();
 
-    /// Waits until source validation and network policy apply to a port. Returns warnings.
-    pub(crate) async fn admit(&self, record: &Record, port: Link) -> Result<Vec<String>, Error> {
-        let addresses: Vec<_> = self
-            .complete(&record.networks())
-            .iter()
-            .map(IpNetwork::ip)
-            .collect();
-        let mut warnings = Vec::new();
-
-        let labelling = match record.container.labels.clone() {
+        Ok(match record.container.labels.clone() {
             Some(labels) => {
                 // Mark the port itself as labelled. If the records are ever lost, the container
                 // then isn't mistaken for one without labels, which no policy would select.
                 let has_labels =
                     !labels.workload.labels.is_empty() || labels.workload.egress.is_some();
-                DeviceMark::Labelled
-                    .set(&self.nl, &port, has_labels)
-                    .await?;
+                DeviceMark::Labelled.set(&self.nl, port, has_labels).await?;
+
                 Labelling::Known(Endpoint {
                     addresses,
                     ..labels
                 })
             }
-            None if port.has_mark(DeviceMark::Labelled) => {
-                warnings.push(format!("the container's labels are unknown: {LABELS_LOST}"));
-                Labelling::Unknown(LABELS_LOST)
-            }
+            None if port.has_mark(DeviceMark::Labelled) => Labelling::Unknown(LABELS_LOST),
             None if self.settings.is_kubernetes => Labelling::PodAt(addresses),
             None => Labelling::Unknown(NOT_DESCRIBED),
-        };
-
-        warnings.extend(self.control.admit(port, labelling).await?);
-        Ok(warnings)
+        })
     }
 }
