@@ -24,9 +24,13 @@ use crate::process::{self, BackgroundProcess, LIMIT, Output, wait_for};
 pub const BRIDGE: &str = "docker0";
 /// Address of Docker's bridge.
 pub const GATEWAY: &str = "172.17.0.1";
-/// Names the Debian suite whose engine runs instead of the installed one. `cargo xtask test`
-/// unpacks it.
+/// Names the engine that runs instead of the installed one: a Debian suite, whose engine `cargo xtask
+/// test` unpacks, or the version of one that was put beside those.
 const ENGINE_VARIABLE: &str = "WEAVE_LAB_DOCKER";
+/// Makes engines keep their images in containerd, as new installations of Docker 29 do.
+const CONTAINERD_STORE_VARIABLE: &str = "WEAVE_LAB_CONTAINERD_STORE";
+/// Option of dockerd for that store, since Docker 28.
+pub const CONTAINERD_STORE: &str = "--feature=containerd-snapshotter=true";
 /// Script that runs runc after removing the capability CAP_SYS_RESOURCE from the container's
 /// configuration. Docker gives it to privileged containers, but the lab itself may not have it.
 pub(crate) const RUNTIME: &str = r#"#!/bin/sh
@@ -214,7 +218,7 @@ impl<'a> Engine<'a> {
         let directory = directory(self.host)?.display().to_string();
         let mut command = self.command("sh")?;
         command.args(["-c", DOCKERD, "sh", &directory, self.host.netns()]);
-        command.args(extra_args);
+        command.args(selected_store()).args(extra_args);
         if let Some(programs) = selected_programs()? {
             command.env("ENGINE_PATH", programs);
         }
@@ -429,11 +433,13 @@ pub(crate) fn selected_programs() -> Result<Option<PathBuf>> {
         return Ok(None);
     };
     let programs = target_dir().join(format!("tools/docker.io-{suite}/usr/sbin"));
-    ensure!(
-        programs.exists(),
-        "needs Docker from Debian {suite}: cargo xtask test"
-    );
+    ensure!(programs.exists(), "needs Docker {suite}: cargo xtask test");
     Ok(Some(programs))
+}
+
+/// Returns the option of `dockerd` for the image store that the environment selects.
+pub(crate) fn selected_store() -> Option<&'static str> {
+    std::env::var_os(CONTAINERD_STORE_VARIABLE).map(|_| CONTAINERD_STORE)
 }
 
 /// Returns the client from the package of the selected engine, or the installed client if that

@@ -92,10 +92,10 @@ exec chroot . sh -c 'umount -l /outside && rmdir /outside; exec env -i container
 /// Unit that systemd boots into. It starts no services.
 const TARGET: &str = "[Unit]\nDescription=A host of the lab\nDefaultDependencies=no\n";
 
-/// Service unit of Docker, with the default options for networks.
+/// Service unit of Docker, with the default options for networks. It ends in the command line.
 const DOCKER: &str = "[Unit]\nDescription=Docker\n[Service]\nType=notify\nDelegate=yes\nKillMode=process\n\
     ExecStart=dockerd \
-    --exec-opt native.cgroupdriver=cgroupfs --add-runtime lab-runc=/usr/local/bin/lab-runtime --default-runtime lab-runc\n";
+    --exec-opt native.cgroupdriver=cgroupfs --add-runtime lab-runc=/usr/local/bin/lab-runtime --default-runtime lab-runc";
 
 /// Running systemd.
 #[derive(Debug)]
@@ -136,7 +136,11 @@ impl<'a> Systemd<'a> {
         fs::write(docker.join("runtime"), RUNTIME)?;
         fs::create_dir_all(directory.join("units"))?;
         fs::write(directory.join("units/lab.target"), TARGET)?;
-        fs::write(directory.join("units/docker.service"), DOCKER)?;
+        let store = crate::engine::selected_store().unwrap_or_default();
+        fs::write(
+            directory.join("units/docker.service"),
+            format!("{DOCKER} {store}\n"),
+        )?;
 
         let text = |path: &Path| path.display().to_string();
         let units = crate::lab::repository().join("contrib/systemd");

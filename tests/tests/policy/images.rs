@@ -303,7 +303,7 @@ fn labels_still_count_after_the_image_is_rebuilt() {
         let has_containerd_store = engine.major_version()? >= 28;
         if has_containerd_store {
             engine.stop_dockerd()?;
-            engine.start_dockerd_with(&["--feature", "containerd-snapshotter=true"])?;
+            engine.start_dockerd_with(&[weave_tests::engine::CONTAINERD_STORE])?;
         }
         engine.launch(&[])?;
         engine.sh("weave-ctl network create shop")?;

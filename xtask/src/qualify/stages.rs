@@ -1,12 +1,14 @@
 //! The stages of `cargo xtask qualify`, in the order in which they run.
 
-use crate::test::tools::docker::ENGINE_VARIABLE;
+use crate::test::tools::docker::{CONTAINERD_STORE_VARIABLE, ENGINE_VARIABLE};
 use crate::test::{RELEASE_VARIABLE, Tier};
 
 // Docker engines, by the Debian suites that have them.
 const DOCKER_20: (&str, &str) = (ENGINE_VARIABLE, "bookworm");
 const DOCKER_26: (&str, &str) = (ENGINE_VARIABLE, "trixie");
 const DOCKER_28: (&str, &str) = (ENGINE_VARIABLE, "forky");
+/// The image store that new installations of Docker 29 have.
+const CONTAINERD_STORE: (&str, &str) = (CONTAINERD_STORE_VARIABLE, "1");
 
 /// Tests the program that users get. Unlike a development build, it is static and optimised, and
 /// has no code for tests.
@@ -64,7 +66,7 @@ pub const STAGES: &[QualifyStage] = &[
     QualifyStage::new("esp-and-verifier", Tier::Gate, &["test --kernel 6.12 esp-and-verifier --allow-flaky"]).beside_next(),
     QualifyStage::new("gate-tests", Tier::Gate, &["test --tier gate --allow-flaky"]),
 
-    QualifyStage::new("nightly-tests", Tier::Nightly, &["test --tier nightly --allow-flaky"]),
+    QualifyStage::new("nightly-tests", Tier::Nightly, &["test --tier nightly --allow-flaky"]).with(&[DOCKER_28, CONTAINERD_STORE]),
     QualifyStage::new("upgrade", Tier::Nightly, &["test rolling_upgrade"]),
     // This runs alone, because an emulated Kubernetes cluster can miss its time limit beside other tests.
     QualifyStage::new("ipvs-on-6.12", Tier::Nightly, &["test --kernel 6.12 ipvs"]),

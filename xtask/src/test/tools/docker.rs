@@ -14,7 +14,10 @@ use crate::vm::{Arch, DebianArchive};
 /// Path of Compose 2 in the target directory.
 pub(crate) const COMPOSE: &str = "tools/docker-compose";
 /// Names the Debian suite, such as `forky`, whose engine the lab runs instead of the installed one.
+/// A version, such as `29`, names an engine that the developer has put beside those.
 pub(crate) const ENGINE_VARIABLE: &str = "WEAVE_LAB_DOCKER";
+/// Makes the lab's engines keep their images in containerd.
+pub(crate) const CONTAINERD_STORE_VARIABLE: &str = "WEAVE_LAB_CONTAINERD_STORE";
 /// Path at which the packages of Debian and of Docker install Compose 2.
 const COMPOSE_PLUGIN: &str = "/usr/libexec/docker/cli-plugins/docker-compose";
 /// Debian suite from which a machine without Compose 2 gets it. Debian 12 has only version 1.
@@ -47,9 +50,18 @@ pub(crate) fn unpack_engine() -> Result<()> {
         return Ok(());
     };
 
-    let directory = unpack("docker.io", &suite)?;
-    run(Command::new(directory.join("usr/sbin/dockerd")).arg("--version")).with_context(|| {
-        format!("the engine of Debian {suite} does not run here; name another suite in {ENGINE_VARIABLE}")
+    let directory = if suite.starts_with(|first: char| first.is_ascii_digit()) {
+        target().join(format!("tools/docker.io-{suite}"))
+    } else {
+        unpack("docker.io", &suite)?
+    };
+
+    let dockerd = directory.join("usr/sbin/dockerd");
+    run(Command::new(&dockerd).arg("--version")).with_context(|| {
+        format!(
+            "{} is missing, or does not run here; name another engine in {ENGINE_VARIABLE}",
+            dockerd.display()
+        )
     })
 }
 
