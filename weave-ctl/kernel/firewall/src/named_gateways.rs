@@ -39,6 +39,7 @@ pub fn script(
         arriving_chain(bridge, mac, subnets),
         routed_chain(docker_bridge),
         hairpin_chain(bridge),
+        segment_size_chain(),
     ];
     Some(nft::replace_table(FAMILY, TABLE, &chains.concat()))
 }
@@ -114,6 +115,25 @@ fn hairpin_chain(bridge: &str) -> String {
             type nat hook postrouting priority 101; policy accept;
             oifgroup {GROUP:#x} ct status dnat iifgroup {GROUP:#x} masquerade
             oifgroup {GROUP:#x} ct status dnat iifname "{bridge}" masquerade
+        }}
+        "#
+    )
+}
+
+/// Returns the chain that lowers the segment size of TCP connections between a named network and
+/// the outside to what fits the network's MTU.
+///
+/// A container that routes for an inner network forwards that network's larger size. Its transfers
+/// would stall wherever ICMP is dropped, although they work on a bridge with an MTU of 1500.
+fn segment_size_chain() -> String {
+    let clamp = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
+
+    format!(
+        r#"
+        chain segment_size {{
+            type filter hook forward priority -150; policy accept;
+            iifgroup {GROUP:#x} {clamp}
+            oifgroup {GROUP:#x} {clamp}
         }}
         "#
     )
