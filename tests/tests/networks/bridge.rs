@@ -3,7 +3,7 @@
 //! Each observation is a text in which the addresses and IDs are replaced by their roles, so both
 //! networks must give the same.
 
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -473,6 +473,94 @@ fn dockers_bridge_is_not_taken_for_a_foreign_network() {
         ensure!(!findings.contains("route-overlap"), "{findings}");
 
         engine.sh("weave-ctl network rm own; weave-ctl reset; weave-ctl init --no-restart")?;
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_option_of_the_bridge_has_its_effect_or_is_refused() {
+    Plan::members(1).test("netoptions", |lab| {
+        let engine = Engine::start(lab.host(1)?)?;
+        engine.launch(&[])?;
+        let create = "docker network create --ipam-driver=weave -o com.docker.network.bridge";
+
+        engine.sh(&format!(
+            "{create}.name=own0 --subnet=172.22.1.0/24 renamed
+             docker run --rm --net=renamed box true"
+        ))?;
+
+        let refusal = engine.sh(&format!(
+            "{create}.enable_icc=false --subnet=172.22.2.0/24 closed
+             ! docker run --rm --net=closed box true 2>&1"
+        ))?;
+        ensure!(refusal.contains("enable_icc"), "{refusal}");
+
+        wait_for("the finding", LIMIT, || {
+            let findings = engine.weave(&["doctor"])?.stdout;
+            Ok(findings.contains("enable_icc").then_some(()))
+        })
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_container_without_ipv6_has_its_name_in_the_hosts_file() {
+    Plan::members(1).test("nethosts", |lab| {
+        let engine = Engine::start(lab.host(1)?)?;
+        engine.launch(&[])?;
+        engine.sh("weave-ctl network create shop")?;
+
+        for network in ["shop", "weave"] {
+            let options = "--sysctl=net.ipv6.conf.all.disable_ipv6=1 --hostname=me.example";
+            engine.sh(&format!("docker run -d --name={network} --net={network} --stop-signal=KILL {options} box sleep 9999"))?;
+
+            wait_for("the container's line", LIMIT, || {
+                let hosts = engine.sh(&format!("docker exec {network} busybox cat /etc/hosts"))?;
+                let mut own = hosts.lines().filter(|line| line.ends_with("\tme.example me"));
+                ensure!(own.next().is_some_and(|line| line.starts_with("10.")) && own.next().is_none(), "{hosts}");
+                Ok(Some(()))
+            })?;
+        }
+        Ok(())
+    });
+}
+
+/// A container that routes for an inner network forwards that network's segment size, as this one
+/// announces it.
+#[test]
+#[ignore = "needs root"]
+fn the_outside_sends_no_segment_above_the_networks_mtu() {
+    let plan = Plan::members(2).without_firewall().underlay(Underlay::Ipv4);
+
+    plan.test("netsegments", |lab| {
+        let (host, outside) = (lab.host(1)?, lab.host(2)?);
+        let engine = Engine::start(host)?;
+        engine.launch(&[])?;
+        engine.sh("weave-ctl network create shop")?;
+
+        let web = publish(&engine, "shop", 8082)?;
+        let gateway = web.gateway.context("the network has no gateway")?;
+        let route = format!(
+            "-n {} route replace default via {gateway} advmss 1460",
+            web.netns
+        );
+        netns::ip(&route.split(' ').collect::<Vec<_>>())?;
+
+        let published = SocketAddr::from((host.address(), 8082));
+        let segment_size = netns::inside(outside.netns(), || {
+            let stream = TcpStream::connect_timeout(&published, LIMIT)?;
+            Ok(socket2::SockRef::from(&stream).tcp_mss()?)
+        })?;
+
+        let mtu: u32 = host
+            .sh("ip -o link show weave | sed 's/.* mtu //; s/ .*//'")?
+            .trim()
+            .parse()?;
+        ensure!(
+            segment_size <= mtu - 40,
+            "{segment_size} with an MTU of {mtu}"
+        );
         Ok(())
     });
 }

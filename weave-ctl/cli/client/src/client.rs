@@ -8,7 +8,7 @@
 //! kernel has confirmed that it runs as root.
 
 use std::io;
-use std::io::ErrorKind::{ConnectionRefused, NotFound};
+use std::io::ErrorKind::{AddrNotAvailable, ConnectionRefused, InvalidInput, NotFound};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -186,7 +186,7 @@ impl DaemonClient {
 
         parsed.map_err(|error| {
             // A newer daemon may send an error code that we don't know. Fall back to its message.
-            let body: serde_json::Value = reply.body.parse().unwrap_or_default();
+            let body: serde_json::Value = reply.body.parse().unwrap_or(serde_json::Value::Null);
             match body["message"].as_str() {
                 Some(message) => Failure::error(message),
                 None => failure!("invalid reply from the daemon: {error}. See 'weave version'."),
@@ -579,9 +579,15 @@ async fn connect_tcp(address: &str) -> Connected {
     let stream = connected.map_err(|_| timed_out("no connection within 3 seconds"))??;
 
     let remote = stream.peer_addr()?;
-    // Find out whether the server is local by binding to its address, which fails for remote ones.
-    let is_local = std::net::UdpSocket::bind((remote.ip().to_canonical(), 0)).is_ok()
-        || remote.ip() == stream.local_addr()?.ip();
+    // Find out whether the server is local by binding to its address, which fails for remote and
+    // link-local ones.
+    let is_local = match std::net::UdpSocket::bind((remote.ip().to_canonical(), 0)) {
+        Ok(_) => true,
+        Err(error) if matches!(error.kind(), AddrNotAvailable | InvalidInput) => {
+            remote.ip() == stream.local_addr()?.ip()
+        }
+        Err(error) => return Err(error),
+    };
 
     let deadline = Instant::now() + START_TIMEOUT;
     let mut pause = ACCEPT_POLL;

@@ -76,12 +76,20 @@ pub fn plain(line: &[u8]) -> String {
 
 /// Clears the terminal. This takes effect when standard output is next flushed.
 pub fn clear_screen() {
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "the next output fails as well"
+    )]
     let _ = io::stdout().write_all(b"\x1b[H\x1b[J");
 }
 
 /// Prints a line on standard error.
 pub fn note(line: &str) {
     // In one piece, because other processes may share the stream.
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "there is nowhere else to report it"
+    )]
     let _ = io::stderr().write_all(format!("{}\n", escaped(line, &[])).as_bytes());
 }
 
@@ -94,6 +102,7 @@ pub fn progress(line: &str) {
 
 /// Prints on standard output. A closed pipe is ignored.
 pub fn out(text: &str) {
+    #[expect(clippy::let_underscore_must_use, reason = "the reader has seen enough")]
     let _ = try_out(text);
 }
 

@@ -28,15 +28,20 @@ const MAX_ADDRESSES: usize = 8;
 
 /// Waits briefly for the daemon to resolve the host names in `peers`, and warns about each one that
 /// it could not resolve. If `peers` is empty, all of the daemon's targets are checked. Returns
-/// whether all names were resolved. The daemon keeps retrying either way.
+/// false if a name is known to be unresolved. The daemon keeps retrying either way.
 pub async fn warn_unresolved(client: &DaemonClient, peers: &[String]) -> bool {
     let until = Instant::now() + TIMEOUT;
     loop {
-        let Ok(reply) = client.request_report().await else {
-            return true;
+        let router = match client.report().await {
+            Ok(report) => report.router,
+            Err(failure) => {
+                note(&format!(
+                    "WARNING: cannot check the names of the peers: {}",
+                    failure.text
+                ));
+                return true;
+            }
         };
-        let report = serde_json::from_str::<Report>(&reply.body);
-        let router = report.map(|report| report.router).unwrap_or_default();
 
         let known = peers.iter().all(|peer| router.targets.contains(peer));
         let lookups_finished = router.unresolved.values().all(Option::is_some);
@@ -66,10 +71,9 @@ pub async fn wait_until_peer_is_down(client: &DaemonClient, peer: &str) {
     let until = Instant::now() + FAILURE_DETECTION_TIME;
     let mut printed = !std::io::stderr().is_terminal();
     while Instant::now() < until {
-        let Ok(reply) = client.request_report().await else {
+        let Ok(report) = client.report().await else {
             return;
         };
-        let report: Report = serde_json::from_str(&reply.body).unwrap_or_default();
         let Some(addresses) = addresses(&report.router, peer) else {
             return;
         };

@@ -10,8 +10,8 @@ pub const SERVICE: &str = "weave.service";
 /// Returns whether this process can install the service. That is impossible outside systemd's mount
 /// namespace, and from within the service itself.
 pub fn is_available() -> bool {
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    is_init() && shares_namespace("mnt") && !groups.contains(SERVICE)
+    let groups = fs::read_to_string("/proc/self/cgroup");
+    is_init() && shares_namespace("mnt") && groups.is_ok_and(|groups| !groups.contains(SERVICE))
 }
 
 /// Returns whether systemd is the init process here, which is not the case in containers and other
@@ -56,9 +56,10 @@ pub fn property(name: &str) -> String {
 
 /// Value of a property of a unit; empty if systemd doesn't answer.
 pub fn property_of(unit: &str, name: &str) -> String {
-    systemctl(&["show", "--value", "--property", name, unit])
-        .map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
-        .unwrap_or_default()
+    systemctl(&["show", "--value", "--property", name, unit]).map_or_else(
+        |_| String::new(),
+        |output| String::from_utf8_lossy(&output.stdout).trim().to_owned(),
+    )
 }
 
 /// Returns whether the service is about to restart.

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::ErrorKind;
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -118,7 +119,10 @@ impl ProjectSelection {
             return PathBuf::new();
         }
 
-        let main = find_main(self).unwrap_or_default();
+        // `ComposeFiles::find` reports a missing file.
+        let Ok(main) = find_main(self) else {
+            return PathBuf::new();
+        };
         main.parent().map(Path::to_owned).unwrap_or_default()
     }
 
@@ -473,10 +477,11 @@ fn has_override_name(file: &Path) -> bool {
         .any(|main| file.ends_with(override_of(Path::new(main))))
 }
 
-/// Returns whether nothing exists at a path. A dangling link counts as present, because it is the
+/// Returns whether it is certain that nothing exists at a path. A dangling link counts as present, because it is the
 /// user's file too.
 pub(crate) fn is_missing(file: &Path) -> bool {
-    file.symlink_metadata().is_err()
+    file.symlink_metadata()
+        .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
 }
 
 /// Returns whether a file is an override file that weave has generated and nobody has edited.
@@ -485,10 +490,12 @@ fn is_generated(file: &Path) -> bool {
         return false;
     }
 
+    let Ok(text) = read_project_file(file) else {
+        return false;
+    };
+
     // Git may have converted the line endings, so normalize them before verifying the checksum.
-    let text = read_project_file(file)
-        .unwrap_or_default()
-        .replace("\r\n", "\n");
+    let text = text.replace("\r\n", "\n");
     let parts = text
         .strip_prefix(MARKER)
         .and_then(|rest| rest.split_once('\n'));

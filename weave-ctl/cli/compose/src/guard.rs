@@ -43,7 +43,7 @@ impl NetworkGuard {
         keys: impl Iterator<Item = &'a String>,
     ) -> Self {
         Self {
-            directory: std::env::current_dir().unwrap_or_default(),
+            directory: std::env::current_dir().unwrap_or_else(|_| ".".into()),
             files: selection.files.clone(),
             project_directory: selection.directory.clone(),
             env_files: selection.env_files.clone(),

@@ -9,8 +9,8 @@ use std::net::Ipv4Addr;
 
 use serde_json::{Value, json};
 use weave_api_types::v1::networks::{CreateNetwork, CreatedNetwork};
-use weave_docker::named_network;
-use weave_docker::network_records::{MTU, STATIC_ADDRESSES, TRUSTED_INTERFACES};
+use weave_docker::network_records::{MTU, STATIC_ADDRESSES};
+use weave_docker::{bridge_options, named_network};
 use weave_docker_client::networks::{BRIDGE, NewNetwork};
 use weave_types::address::Cidr;
 use weave_types::network::{self, NetworkName};
@@ -225,11 +225,11 @@ impl NetworkPlan {
             .name
             .parse::<NetworkName>()
             .map_err(Failure::error)?;
-        check_options(network)?;
 
         let mut definition = network.clone();
         definition.ipam.config.retain(|entry| !is_ipv6(entry));
         drop_isolated_mode(&mut definition);
+        check_options(&definition)?;
 
         let addresses = join(project.static_addresses(key), ",");
         if !addresses.is_empty() {
@@ -378,8 +378,7 @@ impl PlannedNetwork {
         request
     }
 
-    /// Returns the user's driver options together with weave's `own`. The user may lower the MTU,
-    /// and trust further interfaces.
+    /// Returns the user's driver options together with weave's `own`. The user may lower the MTU.
     fn driver_options(
         &self,
         own: BTreeMap<String, String>,
@@ -396,11 +395,6 @@ impl PlannedNetwork {
                 .is_ok_and(|mtu: u32| (1..created.mtu).contains(&mtu))
         {
             options.insert(MTU.to_owned(), mtu.clone());
-        }
-
-        if let Some(others) = given.get(TRUSTED_INTERFACES) {
-            let all = format!("{others}:{}", created.weave_bridge);
-            options.insert(TRUSTED_INTERFACES.to_owned(), all);
         }
 
         options
@@ -430,28 +424,8 @@ fn check_options(network: &Network) -> Outcome {
     if network.enable_ipv4 == Some(false) {
         bail!("every network of weave has IPv4. Remove enable_ipv4.");
     }
-    if bridge_flag(network, "inhibit_ipv4") == Some(true) {
-        bail!(
-            "weave needs the gateway's address on Docker's bridge. Remove the option inhibit_ipv4."
-        );
-    }
-    if bridge_flag(network, "enable_icc") == Some(false) {
-        bail!(
-            "weave does not enforce its option com.docker.network.bridge.enable_icc. Replace that with a network policy \
-             (docs/reference/policy.md)."
-        );
-    }
 
-    Ok(())
-}
-
-/// Returns a boolean option of Docker's bridge driver, given its name without the driver's prefix.
-fn bridge_flag(network: &Network, name: &str) -> Option<bool> {
-    let value = network
-        .driver_opts
-        .get(&format!("com.docker.network.bridge.{name}"))?;
-
-    weave_types::boolean(value)
+    bridge_options::check(&network.driver_opts, None).map_err(|option| failure!("{option}."))
 }
 
 /// Changes the gateway mode `isolated` to `nat` on internal networks. In that mode Docker's bridge

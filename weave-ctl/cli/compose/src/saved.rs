@@ -61,26 +61,23 @@ impl SavedProject {
         read_record(project, placement::FILE_NAME)
     }
 
-    /// Returns the projects that were set up in `directory`, keyed by name. Projects with a damaged
-    /// record are skipped.
-    pub fn all_in(directory: &Path) -> BTreeMap<String, Self> {
+    /// Returns the projects that were set up in `directory`, keyed by name. Fails if any record is
+    /// unreadable, because it may be of that directory.
+    pub fn all_in(directory: &Path) -> Result<BTreeMap<String, Self>, Failure> {
+        let names = placement::projects()
+            .map_err(|error| failure!("Cannot read {}: {error}", placement::root().display()))?;
         let mut all = BTreeMap::new();
 
-        for entry in fs::read_dir(placement::root())
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
-            let name = entry.file_name().to_string_lossy().into_owned();
-
-            if let Ok(Some(saved)) = Self::read(&name)
+        for name in names {
+            if placement::directory_of(&name).is_some_and(|path| !path.is_file())
+                && let Some(saved) = Self::read(&name)?
                 && saved.placement.directory == directory
             {
                 all.insert(name, saved);
             }
         }
 
-        all
+        Ok(all)
     }
 
     /// Saves the project together with the text of its [`HOST_FILE`].
@@ -189,6 +186,10 @@ pub(crate) fn create_shared(directory: &Path, mode: u32) -> io::Result<()> {
 
     // If Docker's group doesn't exist, the directory keeps its creator's group.
     if let Ok(Some(group)) = Group::from_name(GROUP) {
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "a user outside that group cannot give it a directory"
+        )]
         let _ = chown(directory, None, Some(group.gid.as_raw()));
     }
 

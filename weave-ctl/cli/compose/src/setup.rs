@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::geteuid;
 use weave_api_types::Report;
+use weave_client::output::note;
+use weave_client::presence;
 use weave_docker::placement::SavedPlacement;
 use weave_types::hostname::strip_domain;
 
@@ -391,7 +393,7 @@ fn choose(
         );
     }
 
-    let hostname = nix::unistd::gethostname().unwrap_or_default();
+    let hostname = nix::unistd::gethostname().map_err(Failure::error)?;
     let hostname = hostname.to_string_lossy();
     let remembered = previous.and_then(|saved| saved.host.as_deref());
 
@@ -413,7 +415,7 @@ fn choose(
 /// Fails if the directory is already set up under another project name and uses `.env` to load the
 /// placement. That file can only refer to the placement of one project.
 fn check_shared_env_file(files: &ComposeFiles, project: &Project, directory: &Path) -> Outcome {
-    let others = SavedProject::all_in(directory);
+    let others = SavedProject::all_in(directory)?;
 
     if let PlacementLoading::EnvFile(_) = files.loading
         && let Some(other) = others.keys().find(|name| **name != project.name)
@@ -467,20 +469,23 @@ async fn volumes_with_data(
 }
 
 /// Returns whether a mounted directory contains files that did not come with the project. A file
-/// counts as such if it belongs to neither the project's owner nor the current user.
+/// counts as such if it belongs to neither the project's owner nor the current user, or if that
+/// is unknown.
 fn has_foreign_files(mounted: &Path, project: &Path) -> bool {
     let entries = match fs::read_dir(mounted) {
         Ok(entries) => entries,
-        Err(error) => return error.kind() == ErrorKind::PermissionDenied,
+        Err(error) => {
+            return !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory);
+        }
     };
 
     let own_users = [
         project.metadata().map(|metadata| metadata.uid()).ok(),
         Some(geteuid().as_raw()),
     ];
-    let mut files = entries.flatten().filter_map(|entry| entry.metadata().ok());
+    let mut files = entries.map(|entry| entry?.metadata());
 
-    files.any(|file| !own_users.contains(&Some(file.uid())))
+    files.any(|file| !file.is_ok_and(|file| own_users.contains(&Some(file.uid()))))
 }
 
 /// Finds out where the project's services are, and have been.
@@ -570,7 +575,7 @@ pub async fn undo(selection: &ProjectSelection, env: &Env) -> Result<Vec<String>
     let mut removed = Vec::new();
 
     let (projects, others): (Vec<String>, Vec<String>) =
-        SavedProject::all_in(&selection.project_root()?)
+        SavedProject::all_in(&selection.project_root()?)?
             .into_keys()
             .partition(|name| {
                 selection
@@ -585,9 +590,15 @@ pub async fn undo(selection: &ProjectSelection, env: &Env) -> Result<Vec<String>
             removed.extend(remove_networks_of(&project).await?);
         }
 
-        // weave may be stopped too, so a failure to release a network is ignored.
+        // weave may be stopped too. The record goes, so only the user can still release a network.
         for name in SavedProject::read(&project)?.unwrap_or_default().networks {
-            let _ = release_network(&name, env).await;
+            if release_network(&name, env).await.is_err()
+                && !matches!(presence::has_data(&env.paths), Ok(false))
+            {
+                note(&format!(
+                    "WARNING: this host still uses the network {name}. Once weave runs, run 'weave network rm {name}'."
+                ));
+            }
         }
 
         SavedProject::remove(&project)?;

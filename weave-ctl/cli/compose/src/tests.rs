@@ -236,6 +236,10 @@ fn a_network_is_refused_only_if_this_host_uses_it() {
             "driver_opts: {com.docker.network.bridge.inhibit_ipv4: 'true'}",
             "Remove the option",
         ),
+        (
+            "driver_opts: {com.docker.network.bridge.gateway_mode_ipv4: routed}",
+            "Remove the option gateway_mode_ipv4=routed",
+        ),
     ] {
         let plan = |here| NetworkPlan::new(&project("", network), &names(here), &host());
         let text = plan("db").unwrap_err().text;

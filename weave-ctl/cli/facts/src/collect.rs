@@ -506,7 +506,8 @@ fn own_bridges(env: &Env, report: Option<&Report>) -> std::io::Result<Vec<String
         .unwrap_or_default();
 
     let mut routes = weave_os::route_table::read()?;
-    routes.retain(|route| route.device.starts_with("br-"));
+    let named = weave_docker::service::standby::bridge_names(&env.paths.data_dir);
+    routes.retain(|route| route.device.starts_with("br-") || named.contains(&route.device));
     routes.retain(|route| {
         networks
             .iter()

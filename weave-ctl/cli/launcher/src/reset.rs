@@ -16,7 +16,7 @@ use weave_container_net::container::Container;
 use weave_container_net::restricted;
 use weave_daemon::standby;
 use weave_docker::network::KeepFor;
-use weave_docker::plugin::record::{PluginRecord, is_in_use};
+use weave_docker::plugin::record::is_in_use;
 use weave_docker::wait_directories::WaitDirectories;
 use weave_firewall::gateway;
 use weave_host_net::bridge;
@@ -191,8 +191,7 @@ fn end_standby_unless_needed(env: &Env) {
 /// Removes the sockets of Docker's plugins, except those on which systemd or the standby process
 /// listens.
 pub(super) fn remove_plugin_sockets(env: &Env) {
-    let recorded =
-        PluginRecord::read(&env.paths.run_dir).map_or_else(Vec::new, |record| record.sockets);
+    let recorded = stop::plugin_record(env).sockets;
     for socket in recorded.into_iter().chain(stop::plugin_sockets(env)) {
         if !is_in_use(&socket) {
             warn_on_error(remove(&socket));

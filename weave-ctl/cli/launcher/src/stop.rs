@@ -284,7 +284,12 @@ async fn warn_of_proxy(env: &Env) {
 
 /// Returns Docker's address and the driver of the last daemon, or the defaults.
 pub(super) fn plugin_record(env: &Env) -> PluginRecord {
-    PluginRecord::read(&env.paths.run_dir).unwrap_or_else(|| PluginRecord {
+    let record = PluginRecord::read(&env.paths.run_dir).unwrap_or_else(|error| {
+        note(&format!("WARNING: cannot read the record of weave's Docker plugin, so its defaults apply: {error}"));
+        None
+    });
+
+    record.unwrap_or_else(|| PluginRecord {
         bridge_ipam: String::new(),
         docker: EngineUrl::new(env.docker_host.as_deref().unwrap_or(DEFAULT_HOST)),
         driver: MESH_DRIVER.to_owned(),

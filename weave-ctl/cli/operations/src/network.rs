@@ -22,7 +22,10 @@ enum InDocker {
 
 async fn look_up(name: &NetworkName, env: &Env) -> Result<InDocker, Failure> {
     let has_plugin = env.client().report().await?.plugin.is_some();
-    let plugin = match PluginRecord::read(&env.paths.run_dir) {
+    let record = PluginRecord::read(&env.paths.run_dir).map_err(|error| {
+        failure!("cannot read the record of weave's Docker plugin: {error}. Run 'weave restart'.")
+    })?;
+    let plugin = match record {
         Some(plugin) if has_plugin && !plugin.bridge_ipam.is_empty() => plugin,
         _ => return Ok(InDocker::Unavailable),
     };

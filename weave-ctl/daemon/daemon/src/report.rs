@@ -108,6 +108,7 @@ impl Reporter {
                 Problem::Notice(notice) | Problem::Passing(notice, _) => {
                     report.notices.insert(notice);
                 }
+                Problem::Failure(text) => process.problems.push(text),
                 Problem::Timeout { error, .. } => process.problems.push(error.to_string()),
                 Problem::Degraded { .. } => {}
             }

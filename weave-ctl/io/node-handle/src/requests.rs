@@ -128,14 +128,14 @@ impl NodeHandle {
     ) -> Result<Network, RequestError> {
         let mut routes = weave_os::route_table::read().map_err(RequestError::internal)?;
 
-        // Docker has already created its bridge for this network, so ignore that bridge's route. It
-        // can't belong to another network, as Docker never gives two bridges the same subnet.
-        if matches!(
-            (&holder, spec.gateway),
-            (NetworkReference::Docker(_), GatewayChoice::At(_))
-        ) {
+        // Docker has already created its bridge for this network, with the gateway's address, so
+        // ignore that bridge's route. It can't belong to another network, as Docker never gives two
+        // bridges the same subnet.
+        if let (NetworkReference::Docker(_), GatewayChoice::At(gateway)) = (&holder, spec.gateway) {
+            let bridges = weave_os::route_table::devices_with(gateway.into())
+                .map_err(RequestError::internal)?;
             routes.retain(|route| {
-                Some(route.destination) != spec.subnet || !route.device.starts_with("br-")
+                Some(route.destination) != spec.subnet || !bridges.contains(&route.device)
             });
         }
 

@@ -393,11 +393,23 @@ impl Store {
         &self,
         prefix: &str,
     ) -> Result<BTreeMap<String, T>, StoreError> {
+        self.load_each(prefix)
+            .into_iter()
+            .map(|(name, value)| Ok((name, value?)))
+            .collect()
+    }
+
+    /// Like [`Self::load_prefixed`], but one damaged value doesn't hide the others.
+    #[must_use]
+    pub fn load_each<T: DeserializeOwned>(
+        &self,
+        prefix: &str,
+    ) -> BTreeMap<String, Result<T, StoreError>> {
         self.all(prefix)
             .into_iter()
             .map(|(key, value)| {
                 let name = key.trim_start_matches(prefix).to_owned();
-                Ok((name, self.parse(&key, &value)?))
+                (name, self.parse(&key, &value))
             })
             .collect()
     }

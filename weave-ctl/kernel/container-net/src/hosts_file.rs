@@ -130,6 +130,20 @@ impl HostsFileLines {
         }
     }
 
+    /// Makes sure that an address of the container has exactly one line. Docker 28 takes the
+    /// IPv4-mapped form for IPv6, and so writes none if the container has turned IPv6 off. Other
+    /// engines may add theirs after this one.
+    pub fn ensure(&mut self, address: IpAddr, names: &str) {
+        let line = format!("{address}\t{names}");
+
+        self.unmap(address);
+        match self.0.iter().filter(|other| **other == line).count() {
+            0 => self.0.push(line),
+            1 => {}
+            _ => self.remove(address),
+        }
+    }
+
     /// Removes the line for an address of the container. Docker can't remove it itself, because it
     /// no longer recognises the line after [`Self::unmap`].
     pub fn remove(&mut self, address: IpAddr) {
@@ -179,6 +193,18 @@ pub fn rewrite(path: &Path, text: &str) -> io::Result<()> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_containers_own_name_gets_one_line() {
+        let own = "10.32.0.1\tme";
+
+        for written in [vec![], vec![own], vec![own, "::ffff:10.32.0.1\tme"]] {
+            let mut lines = HostsFileLines(written.iter().map(ToString::to_string).collect());
+            lines.ensure([10, 32, 0, 1].into(), "me");
+
+            assert_eq!(lines.0, [own], "{written:?}");
+        }
+    }
 
     #[test]
     fn format_is_that_of_weave_net() {

@@ -17,6 +17,19 @@ pub fn read() -> std::io::Result<Vec<Route>> {
         .collect())
 }
 
+/// Returns the names of the devices that have an address, and so the route to its subnet.
+///
+/// # Errors
+/// If the kernel doesn't list the addresses.
+pub fn devices_with(address: std::net::Ipv4Addr) -> std::io::Result<Vec<String>> {
+    let found = nix::ifaddrs::getifaddrs()?.filter(|entry| {
+        let own = entry.address.as_ref().and_then(|own| own.as_sockaddr_in());
+        own.is_some_and(|own| own.ip() == address)
+    });
+
+    Ok(found.map(|entry| entry.interface_name).collect())
+}
+
 /// Parses one line of the table. Returns `None` for the header line and for default routes.
 fn parse(line: &str) -> Option<Route> {
     let fields: Vec<_> = line.split_whitespace().collect();

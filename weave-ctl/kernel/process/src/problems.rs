@@ -5,6 +5,7 @@
 //! |---|---|---|
 //! | a container or network is faulty, and Docker can't tell the user | [`set_notice`] | when the code that set the notice removes it |
 //! | a container runs without a [`ContainerFeature`] | [`ContainerFeature::record`] | when a later attempt succeeds, or the container's port is gone |
+//! | an operation that is repeated has failed | [`record_failure`] | when a later attempt succeeds, or with [`end_failure`] |
 //! | another program doesn't answer | [`crate::time_limit::within`] | when it answers, or after five minutes |
 
 use std::collections::BTreeMap;
@@ -35,6 +36,8 @@ enum ProblemSubject {
     Feature(ContainerFeature, u32),
     /// Subject of a passing notice.
     Event(String),
+    /// What a failed operation leaves undone.
+    Operation(String),
     /// Name of an external program that has timed out.
     Program(String),
 }
@@ -55,6 +58,8 @@ pub enum Problem {
         /// Error message of the latest attempt to provide the feature.
         reason: String,
     },
+    /// An operation has failed, and is tried again. The text says which, and why.
+    Failure(String),
     /// Another program did not answer in time.
     Timeout {
         /// The error, which names the program and the time limit.
@@ -67,7 +72,7 @@ pub enum Problem {
 impl Problem {
     fn has_ended(&self) -> bool {
         match self {
-            Self::Notice(_) => false,
+            Self::Notice(_) | Self::Failure(_) => false,
             Self::Degraded { port, .. } => is_gone(*port),
             Self::Passing(_, time) | Self::Timeout { time, .. } => time.elapsed() >= FORGET_AFTER,
         }
@@ -152,6 +157,26 @@ pub fn set_passing_notice(subject: &str, notice: Notice) {
     if registry.len() < MAX_NOTICES || registry.contains_key(&subject) {
         registry.insert(subject, Problem::Passing(notice, Instant::now()));
     }
+}
+
+/// Records the outcome of an operation that is repeated. `subject` tells the user what a failure
+/// means, and identifies the operation. A failure is logged when it begins or changes.
+pub fn record_failure(subject: &str, outcome: Result<(), impl Display>) {
+    let Err(error) = outcome else {
+        return end_failure(subject);
+    };
+
+    let failure = Problem::Failure(one_line(&format!("{subject}: {error}")));
+    if insert(ProblemSubject::Operation(subject.to_owned()), failure) {
+        tracing::warn!(%error, "{subject}");
+    }
+}
+
+/// Forgets the failure of an operation.
+pub fn end_failure(subject: &str) {
+    REGISTRY
+        .lock()
+        .remove(&ProblemSubject::Operation(subject.to_owned()));
 }
 
 /// Records whether the latest call of a program has timed out.

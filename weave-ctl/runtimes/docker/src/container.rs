@@ -109,8 +109,10 @@ impl DockerContainer {
         is_ours: impl Fn(&NetworkEndpoint) -> bool,
     ) -> containers::Container {
         let mut described = Record::default();
-        // Ignore an error: a container with invalid labels isn't attached, and simply has no
-        // project.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "a container with invalid labels isn't attached, and has no project"
+        )]
         let _ = self.label(&mut described.container);
 
         let resolver = self

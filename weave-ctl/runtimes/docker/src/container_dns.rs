@@ -30,6 +30,7 @@ use weave_firewall::redirect::Redirect;
 use weave_names::containers::DnsClient;
 use weave_netlink::Netns;
 use weave_netlink::netns::NetnsId;
+use weave_os::channel::SendOrDiscard as _;
 use weave_process::problems::ContainerFeature;
 use weave_sockets::{DnsPart, SocketClaim, SocketKey};
 
@@ -97,11 +98,13 @@ impl RedirectedServer {
 
             // Closing the last copy of the socket takes the kernel about 25 ms. Report completion
             // first, so that Docker doesn't have to wait.
-            let _ = end.send(());
+            end.send_or_discard(());
             drop(redirect);
         });
 
-        let _ = ended.await;
+        if let Err(error) = ended.await {
+            tracing::warn!(%error, "cannot end a container's DNS server");
+        }
     }
 }
 
@@ -152,7 +155,10 @@ impl ContainerDns {
         }
 
         let mut outcome = self.add(endpoint, ns, querier, dns);
-        // Waiting fails only if the endpoint has already left, which counts as success.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "waiting fails only if the endpoint has left, which counts as success"
+        )]
         let _ = outcome.wait_for(Option::is_some).await;
         outcome.borrow().clone().unwrap_or(Ok(()))
     }
@@ -316,8 +322,8 @@ impl ContainerDns {
                     && (!will_serve || unclaimed >= CLEANUP_INTERVAL)
             });
             for (key, entry) in abandoned {
-                let _ =
-                    tokio::task::spawn_blocking(move || end_redirect(&key, &entry.socket)).await;
+                let ending = tokio::task::spawn_blocking(move || end_redirect(&key, &entry.socket));
+                warn_unless_ended(ending.await.map_err(io::Error::from));
             }
 
             tokio::time::sleep(CLEANUP_INTERVAL).await;

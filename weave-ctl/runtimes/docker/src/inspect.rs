@@ -78,6 +78,8 @@ pub struct DockerContainer {
     pub(crate) endpoints: Vec<NetworkEndpoint>,
     /// Whether the user has chosen a MAC address, on any network.
     pub(crate) has_chosen_mac: bool,
+    /// Whether the user has turned IPv6 off with `--sysctl`.
+    pub(crate) has_ipv6_off: bool,
     /// File on which Docker has mounted the network namespace.
     pub(crate) netns_path: String,
     /// Ports that are published while the container runs.
@@ -118,6 +120,20 @@ impl DockerContainer {
         let name = whole.trim_end_matches('.');
         let (host, domain) = name.split_once('.')?;
         (!host.is_empty() && !domain.is_empty()).then(|| name.to_owned())
+    }
+
+    /// Returns the names that Docker gives the container's addresses in `/etc/hosts`.
+    pub(crate) fn names_in_hosts_file(&self) -> Option<String> {
+        let hostname = self.hostname.as_ref()?;
+        let whole = match &self.domain {
+            Some(domain) => format!("{hostname}.{domain}"),
+            None => hostname.clone(),
+        };
+
+        Some(match whole.split_once('.') {
+            Some((first, _)) => format!("{whole} {first}"),
+            None => whole,
+        })
     }
 
     /// True unless the container was created with `WEAVE_DNS=none`.
@@ -214,6 +230,11 @@ impl From<ContainerDetails<BoundedLabels>> for DockerContainer {
                 .iter()
                 .any(|endpoint| endpoint.desired_mac_address.is_some());
 
+        let has_ipv6_off = host_config
+            .sysctls
+            .iter()
+            .any(|(name, value)| name.ends_with("disable_ipv6") && value != "0");
+
         let is_unlisted = name.ends_with(crate::placement::UNLISTED_SUFFIX);
         let is_unhealthy = state.health.is_some_and(|health| {
             matches!(
@@ -257,6 +278,7 @@ impl From<ContainerDetails<BoundedLabels>> for DockerContainer {
             has_wait_mount: details.mounts.iter().any(is_wait_mount),
             endpoints,
             has_chosen_mac,
+            has_ipv6_off,
         }
     }
 }

@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 mod availability;
+pub mod bridge_options;
 pub mod container;
 mod container_dns;
 mod empty_as_none;

@@ -131,6 +131,10 @@ impl Drop for NetworkLock {
     fn drop(&mut self) {
         // Unlock explicitly. Closing the file isn't enough, because a forked child shares it until
         // it calls `exec`.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the lock ends with the last descriptor anyway"
+        )]
         let _ = self.0.unlock();
     }
 }

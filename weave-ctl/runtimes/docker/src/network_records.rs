@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
@@ -15,8 +15,11 @@ use serde_json::{Map, Value, json};
 use tokio::sync::{Notify, watch};
 use weave_containers::DockerNetworkId;
 use weave_docker_client::networks::Subnet;
+use weave_process::problems;
 use weave_types::address::{Address, Cidr};
 use weave_types::network;
+
+use crate::bridge_options::UnsupportedOption;
 
 /// Option that gives a network a multicast route.
 pub(crate) const MULTICAST: &str = "works.weave.multicast";
@@ -35,8 +38,11 @@ pub(crate) const ANNOUNCEMENTS: &str = "com.docker.network.advertise_addr_nmsgs"
 /// Docker's allocator starts at the bottom of a subnet, so users assume that high addresses stay
 /// free. weave allocates from the whole subnet, so such addresses must be reserved explicitly.
 pub const STATIC_ADDRESSES: &str = "works.weave.static-addresses";
+/// Option that names the device of a Docker bridge.
+pub(crate) const BRIDGE_NAME: &str = "com.docker.network.bridge.name";
 /// Key under which Docker passes the options of `docker network create`.
 pub(crate) const GENERIC: &str = "com.docker.network.generic";
+const UNREADABLE: &str = "Docker's networks are unknown until Docker lists them";
 
 /// Source of a Docker network's addresses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,6 +83,12 @@ pub(crate) struct DockerNetworkRecord {
     pub(crate) static_addresses: BTreeSet<Address>,
     /// Subnet of the named network, set once this host has registered as a user of it.
     pub(crate) held: Option<Cidr>,
+    /// Option [`BRIDGE_NAME`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) device: Option<String>,
+    /// Option of a bridge because of which no container may start on it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) unsupported: Option<UnsupportedOption>,
     /// Time of `CreateNetwork`, if this process has answered it.
     #[serde(skip)]
     pub(crate) created: Option<Instant>,
@@ -88,6 +100,7 @@ impl DockerNetworkRecord {
     pub(crate) fn with_options<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Self {
         let listed = option(STATIC_ADDRESSES).unwrap_or_default().split(',');
         Self {
+            device: option(BRIDGE_NAME).map(str::to_owned),
             static_addresses: listed.map(str::trim).filter_map(address).collect(),
             ..Self::default()
         }
@@ -157,21 +170,45 @@ pub struct DockerNetworkStore {
     networks: watch::Sender<BTreeMap<DockerNetworkId, DockerNetworkRecord>>,
     removals: AtomicUsize,
     file: Option<PathBuf>,
+    /// Whether networks may be missing, because the file could not be read.
+    is_incomplete: AtomicBool,
+    /// Whether the file lacks a change.
+    is_unsaved: AtomicBool,
     /// Signals that Docker has created or removed a network, with any driver.
     pub(crate) list_changed: Notify,
 }
 
 impl DockerNetworkStore {
-    /// Loads the store from `file`, which is rewritten after each change. An unreadable file counts
-    /// as empty, since the networks can be looked up in Docker's API again.
+    /// Loads the store from `file`, which is rewritten after each change. If that is unreadable, the
+    /// store is incomplete and leaves the file alone, until it has the networks from Docker's API.
     #[must_use]
     pub fn load(file: PathBuf) -> Self {
+        let read = weave_os::file::read_json_if_present(&file);
+        let outcome = read.as_ref().map(drop);
+        let outcome = outcome.map_err(|error| format!("{}: {error}", file.display()));
+        problems::record_failure(UNREADABLE, outcome);
+
         Self {
-            networks: watch::Sender::new(weave_os::file::read_json(&file).unwrap_or_default()),
-            removals: AtomicUsize::new(0),
+            is_incomplete: read.is_err().into(),
+            networks: watch::Sender::new(read.unwrap_or(None).unwrap_or_default()),
             file: Some(file),
-            list_changed: Notify::new(),
+            ..Self::default()
         }
+    }
+
+    /// Returns whether a network that the store lacks is known not to be weave's.
+    pub(crate) fn is_complete(&self) -> bool {
+        !self.is_incomplete.load(Ordering::SeqCst)
+    }
+
+    /// Notes that the store has all of Docker's networks, and saves it if the file is out of date.
+    pub(crate) fn mark_complete(&self) {
+        if self.is_incomplete.swap(false, Ordering::SeqCst) {
+            self.is_unsaved.store(true, Ordering::SeqCst);
+            problems::end_failure(UNREADABLE);
+        }
+
+        self.update(|_| {});
     }
 
     pub(crate) fn get(&self, id: &DockerNetworkId) -> Option<DockerNetworkRecord> {
@@ -264,11 +301,14 @@ impl DockerNetworkStore {
             let before = networks.clone();
             act(networks);
 
-            if *networks != before
+            let is_unsaved = self.is_unsaved.load(Ordering::SeqCst) || *networks != before;
+            if is_unsaved
+                && self.is_complete()
                 && let Some(file) = &self.file
-                && let Err(error) = weave_os::file::replace(file, json!(networks).to_string())
             {
-                tracing::warn!(%error, path = %file.display(), "cannot save Docker's networks");
+                let saved = weave_os::file::replace(file, json!(networks).to_string());
+                self.is_unsaved.store(saved.is_err(), Ordering::SeqCst);
+                problems::record_failure("cannot save Docker's networks", saved);
             }
         });
     }
@@ -382,8 +422,35 @@ mod tests {
 
         let again = DockerNetworkStore::load(file.clone());
         assert_eq!((again.get(&a), again.get(&b)), (Some(known), None));
+    }
 
+    #[test]
+    fn a_damaged_file_stays_until_docker_has_listed_the_networks() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("networks.json");
         std::fs::write(&file, "nonsense").unwrap();
-        assert_eq!(DockerNetworkStore::load(file).get(&a), None);
+        let id = DockerNetworkId::new("a");
+
+        let networks = DockerNetworkStore::load(file.clone());
+        networks.add(&id, DockerNetworkRecord::default());
+        assert!(!networks.is_complete());
+        assert!(!DockerNetworkStore::load(file.clone()).is_complete());
+
+        networks.mark_complete();
+        assert!(networks.is_complete() && DockerNetworkStore::load(file).contains(&id));
+    }
+
+    #[test]
+    fn a_failed_save_is_repeated() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("later/networks.json");
+        let id = DockerNetworkId::new("a");
+
+        let networks = DockerNetworkStore::load(file.clone());
+        networks.add(&id, DockerNetworkRecord::default());
+        std::fs::create_dir(dir.path().join("later")).unwrap();
+        networks.mark_complete();
+
+        assert!(DockerNetworkStore::load(file).contains(&id));
     }
 }

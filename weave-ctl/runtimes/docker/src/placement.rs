@@ -5,10 +5,13 @@
 //! Compose also reads a file there and may run as any user.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use weave_docker_client::networks::{self, NewNetwork};
+use weave_os::file::IfFound as _;
+use weave_process::problems;
 
 use crate::{DockerContainer, EngineUrl};
 
@@ -50,6 +53,18 @@ pub fn root() -> PathBuf {
     path.into()
 }
 
+/// Returns the names of the projects that have a directory below [`root`].
+///
+/// # Errors
+/// If that is unreadable.
+pub fn projects() -> io::Result<Vec<String>> {
+    let entries = std::fs::read_dir(root()).if_found()?.into_iter().flatten();
+
+    entries
+        .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+        .collect()
+}
+
 /// Returns a project's directory below [`root`]; `None` if Compose allows no such name.
 #[must_use]
 pub fn directory_of(project: &str) -> Option<PathBuf> {
@@ -62,12 +77,19 @@ pub fn directory_of(project: &str) -> Option<PathBuf> {
 
 impl SavedPlacement {
     /// Reads a project's placement, or returns `None` if the project wasn't set up on this host. If
-    /// the file is unreadable, returns a placement that allows no service.
+    /// the file is unreadable, reports that, and returns a placement that allows no service.
     #[must_use]
     pub fn read(project: &str) -> Option<Self> {
         let path = directory_of(project)?.join(FILE_NAME);
 
-        weave_os::file::read_json_if_present(&path).unwrap_or_else(|_| Some(Self::default()))
+        let read = weave_os::file::read_json_if_present(&path);
+        let subject = format!(
+            "no service of the project {project} may start, because {} is unreadable",
+            path.display()
+        );
+        problems::record_failure(&subject, read.as_ref().map(drop));
+
+        read.unwrap_or_else(|_| Some(Self::default()))
     }
 
     /// Returns the placement of a container's project.
@@ -79,8 +101,15 @@ impl SavedPlacement {
 /// Creates the networks of all projects that `docker network prune` has removed. Compose would
 /// replace them with local bridges, on which weave cannot refuse the services of other hosts.
 pub(crate) async fn restore_networks(engine: EngineUrl) {
-    let projects = std::fs::read_dir(root()).into_iter().flatten().flatten();
-    let placements = projects.filter_map(|entry| SavedPlacement::read(entry.file_name().to_str()?));
+    let projects = match projects() {
+        Ok(projects) => projects,
+        Err(error) => {
+            return tracing::warn!(%error, "cannot restore the networks of Compose projects");
+        }
+    };
+    let placements = projects
+        .iter()
+        .filter_map(|project| SavedPlacement::read(project));
     let requests: Vec<NewNetwork> = placements
         .flat_map(|placement| placement.network_requests)
         .collect();

@@ -129,6 +129,10 @@ fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     match written {
         Err(error) if path.exists() && error.kind() != io::ErrorKind::PermissionDenied => {
             tracing::warn!(%error, path = %path.display(), "a file of the wait helper stays as it was");
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "it may not have been created, and the next attempt overwrites it"
+            )]
             let _ = fs::remove_file(&new);
             Ok(())
         }

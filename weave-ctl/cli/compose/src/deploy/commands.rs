@@ -213,7 +213,10 @@ async fn run_or_undo(
             ..ledger
         };
 
-        // If this fails too, the next deployment merely finds a release that was interrupted.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the next deployment merely finds a release that was interrupted"
+        )]
         let _ = servers.record().await;
         return Err(unchanged(failure));
     }

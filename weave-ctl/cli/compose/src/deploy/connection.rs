@@ -60,7 +60,9 @@ pub(super) fn agent_command(host: &str, words: &[&str], terminal: TerminalUse) -
 /// another domain may be a different machine with the same short name, so it is reached through
 /// `ssh`.
 pub(super) fn is_this_machine(host: &str) -> bool {
-    let hostname = nix::unistd::gethostname().unwrap_or_default();
+    let Ok(hostname) = nix::unistd::gethostname() else {
+        return false;
+    };
     let hostname = hostname.to_string_lossy();
 
     host.eq_ignore_ascii_case(&hostname) || host.eq_ignore_ascii_case(short_name(&hostname))
@@ -171,6 +173,10 @@ impl AgentConnection {
     async fn close(&mut self) -> Failure {
         // This closes the agent's input, which makes it exit.
         self.requests = None;
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the exit status says why the connection has failed"
+        )]
         let _ = tokio::io::copy(&mut self.responses, &mut tokio::io::sink()).await;
 
         let status = self.child.wait().await.ok();

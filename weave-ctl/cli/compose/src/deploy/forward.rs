@@ -350,6 +350,10 @@ impl StdoutToStderr {
 
 impl Drop for StdoutToStderr {
     fn drop(&mut self) {
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the output then stays on standard error"
+        )]
         let _ = nix::unistd::dup2_stdout(&self.0);
     }
 }

@@ -296,6 +296,10 @@ impl Rollout {
             self.select(|service| !service.exposed_data.is_empty() && !service.is_job)
         {
             for name in services {
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "only the wait matters; the next step inspects the containers"
+                )]
                 let _ =
                     await_ready(servers, &[(index, [name].into())].into(), Duration::ZERO).await;
             }

@@ -54,11 +54,10 @@ pub(crate) async fn check_is_served() -> Outcome {
     let mut command = Command::new("docker");
     command.args(["info", "--format", "{{.ID}} {{.SecurityOptions}}"]);
 
-    // Compose can be installed without the `docker` command, so a failure to run it is ignored.
-    let described = program::output(command)
-        .await
-        .map(|output| output.text)
-        .unwrap_or_default();
+    // Compose can be installed without the `docker` command. If the command cannot reach its
+    // engine, Compose can't either, and says so itself.
+    let described = program::output(command).await;
+    let described = described.map_or_else(|_| String::new(), |output| output.text);
     let (id, security) = described.split_once(' ').unwrap_or_default();
 
     if security.contains("name=rootless") {

@@ -184,6 +184,9 @@ pub struct HostConfig {
     pub dns: Vec<String>,
     #[serde(default, deserialize_with = "nullable")]
     pub dns_search: Vec<String>,
+    /// Values of `--sysctl`.
+    #[serde(default, deserialize_with = "nullable")]
+    pub sysctls: BTreeMap<String, String>,
     #[serde(flatten)]
     pub privileges: ContainerPrivileges,
 }

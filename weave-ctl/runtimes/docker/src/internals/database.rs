@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use memchr::memmem;
@@ -17,24 +16,21 @@ use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use weave_container_net::plugin_pair;
 use weave_containers::ContainerId;
-use weave_docker_client::system;
 use weave_endpoints::PendingInterface;
 use weave_host_net::identity::PortIdentity;
 use weave_netlink::{Mac, parse_mac};
+use weave_os::file::IfFound as _;
 use weave_types::address::{Cidr, network};
 
-use crate::{DockerContainer, EngineUrl, NoEngine, availability};
+use crate::{DockerContainer, EngineUrl};
 
 /// Database of sandboxes, below the engine's data directory.
-const DATABASE: &str = "network/files/local-kv.db";
+pub(super) const DATABASE: &str = "network/files/local-kv.db";
 /// Number of bytes of the database that are searched.
 const MAX_DATABASE: u64 = 64 << 20;
 /// Number of times that the database is searched before giving up. One reading can miss an entry
 /// that a concurrent write moves.
 pub(super) const ATTEMPTS: usize = 3;
-
-/// A database that was written within this time is assumed to be in use, without asking the engine.
-const RECENT: Duration = Duration::from_secs(10);
 
 /// Interface of an endpoint in the engine's database.
 #[derive(Default, Deserialize)]
@@ -61,32 +57,6 @@ struct SandboxOwner {
     netns_path: String,
 }
 
-/// Returns the engine's data directory. This is the one among `known` whose database was written
-/// most recently, or else the one that the engine reports.
-pub(crate) async fn current_data_root(
-    known: BTreeSet<PathBuf>,
-    docker: Option<&EngineUrl>,
-) -> Result<PathBuf> {
-    let latest = known
-        .into_iter()
-        .filter_map(|root| Some((root.join(DATABASE).metadata().ok()?.modified().ok()?, root)))
-        .max();
-
-    // A database that hasn't been written for a while may be left over from before the data
-    // directory was moved. In that case ask the engine, provided that it answers.
-    match latest {
-        Some((time, root))
-            if !time.elapsed().is_ok_and(|age| age > RECENT) || !availability::is_serving() =>
-        {
-            Ok(root)
-        }
-        _ => {
-            let info = availability::during_call(system::info(docker.ok_or(NoEngine)?)).await?;
-            Ok(info.data_root)
-        }
-    }
-}
-
 /// Describes the container with this ID, whose namespace is at `netns_path`, without its image.
 pub(crate) async fn container_in(
     root: PathBuf,
@@ -94,8 +64,8 @@ pub(crate) async fn container_in(
     netns_path: String,
 ) -> Result<DockerContainer> {
     let directory = root.join("containers").join(id.as_str());
-    let container = spawn_blocking(move || super::description(&directory)).await?;
-    let container = container.context("cannot read Docker's description of the container")?;
+    let container = spawn_blocking(move || super::description(&directory)).await??;
+    let container = container.context("Docker has removed the container")?;
 
     Ok(DockerContainer {
         netns_path,
@@ -111,16 +81,19 @@ pub(crate) async fn container_with(
     mac: Mac,
 ) -> Result<Option<DockerContainer>> {
     let path = root.clone();
-    let found = spawn_blocking(move || owner_of_endpoint(&database(&path)?, address, mac)).await?;
+    let found = spawn_blocking(move || match database(&path)? {
+        Some(database) => owner_of_endpoint(&database, address, mac),
+        None => Ok(None),
+    });
 
-    match found {
+    match found.await?? {
         Some(SandboxOwner { id, netns_path }) => container_in(root, id, netns_path).await.map(Some),
         None => Ok(None),
     }
 }
 
 /// Returns the container whose endpoint has this IP address and MAC address.
-fn owner_of_endpoint(database: &[u8], address: Cidr, mac: Mac) -> Option<SandboxOwner> {
+fn owner_of_endpoint(database: &[u8], address: Cidr, mac: Mac) -> Result<Option<SandboxOwner>> {
     let mut matching = endpoints(database);
     matching.retain(|endpoint| {
         let saved = &endpoint.ep_iface;
@@ -133,26 +106,26 @@ fn owner_of_endpoint(database: &[u8], address: Cidr, mac: Mac) -> Option<Sandbox
         .into_iter()
         .map(|endpoint| endpoint.sandbox)
         .collect();
-    let [sandbox] = <[String; 1]>::try_from(sandboxes.into_iter().collect::<Vec<_>>()).ok()?;
+    let Some(sandbox) = sandboxes.first().filter(|_| sandboxes.len() == 1) else {
+        return Ok(None);
+    };
 
-    let path = super::starting::namespace_path(&sandbox);
-    Some(SandboxOwner {
-        id: ContainerId::new(owner(database, &path)?),
-        netns_path: path,
-    })
+    let netns_path = super::starting::namespace_path(sandbox)?;
+    let id = owner(database, &netns_path).map(ContainerId::new);
+    Ok(id.map(|id| SandboxOwner { id, netns_path }))
 }
 
 /// Returns the IDs of the containers in the database below `root`, by the file names of their
 /// namespaces.
-pub(super) fn sandbox_owners(root: &Path) -> Option<BTreeMap<String, String>> {
+pub(super) fn sandbox_owners(root: &Path) -> Result<BTreeMap<String, String>> {
     const BEGINNING: &str = r#"{"ID":""#;
 
-    let database = database(root)?;
+    let database = database(root)?.context("Docker's data directory has no database")?;
     let owners = memmem::find_iter(&database, BEGINNING)
         .filter_map(|start| parse_sandbox_entry(database.get(start + BEGINNING.len()..)?))
         .collect();
 
-    Some(owners)
+    Ok(owners)
 }
 
 /// Parses a sandbox's entry, starting at its ID. Returns the file name of the namespace and the ID
@@ -202,10 +175,10 @@ pub(crate) async fn container(
         }
     }
 
-    let info = availability::during_call(system::info(docker.ok_or(NoEngine)?)).await?;
-    let container = container_below(info.data_root, sandbox).await?;
+    let root = super::data_root::ask_engine(docker).await?;
+    let container = container_below(root, sandbox).await?;
 
-    container.context("Docker's data directory is unreadable, or does not name the container")
+    container.context("Docker's data directory does not name the container")
 }
 
 /// Returns `None` if the database below `root` doesn't have the sandbox.
@@ -219,10 +192,10 @@ async fn container_below(root: PathBuf, sandbox: &str) -> Result<Option<DockerCo
     };
 
     let directory = root.join("containers").join(id);
-    let container = spawn_blocking(move || super::description(&directory)).await?;
+    let container = spawn_blocking(move || super::description(&directory)).await??;
 
     container
-        .context("cannot read Docker's description of the container")
+        .context("Docker has removed the container")
         .map(Some)
 }
 
@@ -231,14 +204,29 @@ async fn search<T: Send + 'static>(
     root: PathBuf,
     read: impl Fn(&[u8]) -> Option<T> + Send + 'static,
 ) -> Result<Option<T>> {
-    Ok(spawn_blocking(move || (0..ATTEMPTS).find_map(|_| read(&database(&root)?))).await?)
+    let searching = spawn_blocking(move || {
+        for _ in 0..ATTEMPTS {
+            if let Some(found) = database(&root)?.and_then(|database| read(&database)) {
+                return Ok(Some(found));
+            }
+        }
+        Ok(None)
+    });
+
+    searching.await?
 }
 
-fn database(root: &Path) -> Option<Vec<u8>> {
+/// Reads the database. Returns `None` if `root` has none, as after the data directory was moved.
+fn database(root: &Path) -> Result<Option<Vec<u8>>> {
+    let path = root.join(DATABASE);
     let mut database = Vec::new();
-    let file = File::open(root.join(DATABASE)).ok()?;
-    file.take(MAX_DATABASE).read_to_end(&mut database).ok()?;
-    Some(database)
+    let read =
+        File::open(&path).and_then(|file| file.take(MAX_DATABASE).read_to_end(&mut database));
+    let read = read
+        .if_found()
+        .with_context(|| format!("cannot read {}", path.display()))?;
+
+    Ok(read.map(|_| database))
 }
 
 /// Returns the endpoints that have a sandbox, including outdated copies.
@@ -330,6 +318,24 @@ mod tests {
             sandbox.repeat(64),
             container.repeat(64)
         )
+    }
+
+    #[tokio::test]
+    async fn an_unreadable_database_is_not_an_empty_one() -> Result<()> {
+        let root = tempfile::tempdir()?;
+        let sandbox = "/run/docker/netns/111111111111";
+        assert_eq!(
+            container_below(root.path().to_owned(), sandbox).await?,
+            None
+        );
+
+        std::fs::create_dir_all(root.path().join(DATABASE))?;
+        assert!(
+            container_below(root.path().to_owned(), sandbox)
+                .await
+                .is_err()
+        );
+        Ok(())
     }
 
     #[test]

@@ -25,7 +25,9 @@ pub(crate) async fn locked_among(
 ) -> BTreeSet<ContainerId> {
     // Time a request that needs no lock, so that the timeout grows with the load of the engine.
     let began = Instant::now();
-    let _ = containers::ids(docker, Selection::Running).await;
+    if containers::ids(docker, Selection::Running).await.is_err() {
+        return ids;
+    }
     let patience = SILENCE + began.elapsed() * 10;
 
     let answers = stream::iter(ids.clone())

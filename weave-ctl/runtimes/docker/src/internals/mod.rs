@@ -1,31 +1,35 @@
 //! Everything that weave knows about Docker's internals, beyond its API and its plugin protocol.
-//! This matches the behaviour of Docker 20.10 to 28.
+//! This matches the behaviour of Docker 20.10 to 29.
 //!
 //! Network policy has to apply before a container's first packet. But the API doesn't describe a
 //! container that is starting, and doesn't answer while the engine itself starts. So weave reads
 //! the engine's files instead. `verify` detects an engine whose file format has changed.
 
+mod data_root;
 mod database;
 mod locks;
+mod processes;
 pub(crate) mod starting;
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, ensure};
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use weave_container_net::ContainerError;
 use weave_containers::ContainerId;
 use weave_docker_client::containers::ContainerDetails;
-use weave_os::file::read_json;
+use weave_os::file::{IfFound as _, read_json_if_present};
 use weave_os::file_lease::FileLease;
 use weave_process::problems::ContainerFeature;
 
-pub(crate) use self::database::{
-    container, container_in, container_with, current_data_root, other_interfaces,
-};
+pub(crate) use self::data_root::current_data_root;
+pub(crate) use self::database::{container, container_in, container_with, other_interfaces};
 pub(crate) use self::locks::locked_among;
+pub(crate) use self::processes::{engine_processes, has_cluster_store};
 use crate::{DockerContainer, EngineUrl};
 
 /// Files of the engine in the directory of a container.
@@ -62,38 +66,77 @@ fn data_root(directory: &Path) -> Option<&Path> {
 
 /// Reads a container's description from the files in its directory. They are nearly the same as the
 /// API's response. The settings of the container's image are not included.
-fn description(directory: &Path) -> Option<DockerContainer> {
-    let mut config: Map<String, Value> = read_json(&directory.join(CONFIG))?;
-    let id = config.remove("ID")?;
-    config.insert("Id".to_owned(), id);
-    config.insert(
-        "HostConfig".to_owned(),
-        read_json(&directory.join(HOST_CONFIG))?,
-    );
-    let mounts: Option<Map<String, Value>> =
-        serde_json::from_value(config.remove("MountPoints")?).ok()?;
-    let mounts = mounts.into_iter().flat_map(Map::into_values);
-    config.insert("Mounts".to_owned(), mounts.collect());
+///
+/// Returns `None` if a file is missing: Docker creates and removes them one by one.
+fn description(directory: &Path) -> Result<Option<DockerContainer>> {
+    let found = parse_files(directory);
+    let found =
+        found.with_context(|| format!("cannot read Docker's files in {}", directory.display()))?;
 
-    let mut found: DockerContainer = serde_json::from_value(config.into()).ok()?;
-    // The engine saves this path only after the first start.
-    found
-        .hosts_file
-        .get_or_insert_with(|| directory.join("hosts"));
-    found.directory = Some(directory.to_owned());
+    Ok(found.map(|mut found| {
+        // The engine saves this path only after the first start.
+        found
+            .hosts_file
+            .get_or_insert_with(|| directory.join("hosts"));
+        found.directory = Some(directory.to_owned());
+        found
+    }))
+}
 
-    Some(found)
+fn parse_files(directory: &Path) -> Result<Option<DockerContainer>> {
+    #[derive(Deserialize)]
+    struct SavedConfig {
+        #[serde(rename = "ID")]
+        id: Value,
+        #[serde(rename = "MountPoints")]
+        mounts: Option<Map<String, Value>>,
+        #[serde(flatten)]
+        as_in_api: Map<String, Value>,
+    }
+
+    let config: Option<SavedConfig> = read_json_if_present(&directory.join(CONFIG))?;
+    let host_config: Option<Value> = read_json_if_present(&directory.join(HOST_CONFIG))?;
+    let Some((config, host_config)) = config.zip(host_config) else {
+        return Ok(None);
+    };
+
+    let mut fields = config.as_in_api;
+    let mounts = config.mounts.into_iter().flat_map(Map::into_values);
+    fields.insert("Id".to_owned(), config.id);
+    fields.insert("HostConfig".to_owned(), host_config);
+    fields.insert("Mounts".to_owned(), mounts.collect());
+
+    Ok(Some(serde_json::from_value(fields.into())?))
 }
 
 /// Describes a container by the files in its directory, if it runs. After a power failure the files
 /// still say that it does, so the process is checked.
-pub(crate) fn running_container(id: &ContainerId, directory: &Path) -> Option<DockerContainer> {
-    description(directory).filter(|found| found.id == *id && found.open(id.as_str()).is_ok())
+pub(crate) fn running_container(
+    id: &ContainerId,
+    directory: &Path,
+) -> Result<Option<DockerContainer>> {
+    let Some(found) = description(directory)?.filter(|found| found.id == *id) else {
+        return Ok(None);
+    };
+
+    match found.open(id.as_str()) {
+        Ok(_) => Ok(Some(found)),
+        Err(
+            ContainerError::Died(_)
+            | ContainerError::NotRunning(_)
+            | ContainerError::OtherHost { .. },
+        ) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
 }
 
-/// Returns the time at which the engine last wrote the [`description`].
-pub(crate) fn write_time(directory: &Path) -> Option<SystemTime> {
-    directory.join(CONFIG).metadata().ok()?.modified().ok()
+/// Returns the time at which the engine last wrote the [`description`], if there is one.
+pub(crate) fn write_time(directory: &Path) -> io::Result<Option<SystemTime>> {
+    directory
+        .join(CONFIG)
+        .metadata()
+        .and_then(|file| file.modified())
+        .if_found()
 }
 
 /// Reads the flag behind `--restart unless-stopped`, which the API doesn't show.
@@ -134,7 +177,8 @@ impl StartDelay {
         if let Some(directory) = path.parent() {
             // Docker only creates this directory when it starts its first container, so it may be
             // missing.
-            let _exists = std::fs::create_dir(directory);
+            std::fs::create_dir_all(directory)
+                .with_context(|| format!("cannot create {}", directory.display()))?;
         }
 
         let lease =
@@ -153,8 +197,10 @@ impl Drop for StartDelay {
     fn drop(&mut self) {
         // If the engine gave up before it opened the file, it will never remove the file, so do
         // that here.
-        if !self.is_reached() {
-            let _gone = std::fs::remove_file(&self.path);
+        if !self.is_reached()
+            && let Err(error) = std::fs::remove_file(&self.path).if_found()
+        {
+            tracing::debug!(%error, path = %self.path.display(), "cannot remove the file for a network namespace");
         }
     }
 }
@@ -186,7 +232,7 @@ mod tests {
     fn a_container_is_described_by_the_files_of_the_engine() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
-        assert_eq!(description(directory), None);
+        assert_eq!(description(directory).unwrap(), None);
 
         let config = crate::inspect::tests::inspection(json!({
             "ID": "abc", "Name": "/db",
@@ -203,12 +249,16 @@ mod tests {
         )
         .unwrap();
 
-        let found = description(directory).unwrap();
+        let found = description(directory).unwrap().unwrap();
         assert!(found.running && found.is_unready && found.has_wait_mount);
         assert_eq!(found.stop_signal, libc::SIGQUIT);
         assert_eq!(found.network_mode, found.endpoints[0].network);
 
         // The files say that the container runs, but process 7 doesn't belong to it.
-        assert_eq!(running_container(&ContainerId::new("abc"), directory), None);
+        let id = ContainerId::new("abc");
+        assert!(!matches!(running_container(&id, directory), Ok(Some(_))));
+
+        std::fs::write(directory.join(HOST_CONFIG), "{").unwrap();
+        assert!(running_container(&id, directory).is_err());
     }
 }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use memchr::memmem;
+use procfs::process::MountInfo;
 use weave_containers::{ContainerId, DockerNetworkId};
 
 use super::{CONFIG, database};
@@ -62,12 +63,12 @@ pub(crate) fn stopped(root: &Path, network: &NetworkFilter) -> Result<Vec<Docker
 
 /// Returns the path of each mounted network namespace, by the ID of its container.
 pub(crate) fn namespaces(root: &Path) -> Result<BTreeMap<ContainerId, String>> {
-    let mounted = mounted_namespaces();
+    let mounted = mounted_namespaces()?;
     let mut paths = BTreeMap::new();
 
     // Read the database several times if necessary, because a concurrent write can hide an entry.
     for _ in 0..database::ATTEMPTS {
-        let owners = database::sandbox_owners(root).context("cannot read Docker's database")?;
+        let owners = database::sandbox_owners(root)?;
         let mut is_complete = true;
 
         for (key, path) in &mounted {
@@ -86,12 +87,15 @@ pub(crate) fn namespaces(root: &Path) -> Result<BTreeMap<ContainerId, String>> {
 }
 
 /// Returns the path at which Docker is going to mount the namespace of the sandbox with this ID.
-pub(crate) fn namespace_path(sandbox: &str) -> String {
-    let other = mounted_namespaces().into_values().next().map(PathBuf::from);
+pub(crate) fn namespace_path(sandbox: &str) -> Result<String> {
+    let other = mounted_namespaces()?
+        .into_values()
+        .next()
+        .map(PathBuf::from);
     let directory = other.as_deref().and_then(Path::parent);
     let directory = directory.unwrap_or(Path::new(NAMESPACE_DIRECTORY));
 
-    format!("{}/{sandbox:.KEY_LENGTH$}", directory.display())
+    Ok(format!("{}/{sandbox:.KEY_LENGTH$}", directory.display()))
 }
 
 /// Describes the container with this directory if it belongs to the network but has no endpoint
@@ -121,13 +125,7 @@ fn waiting(directory: &Path, network: &NetworkFilter) -> Result<Option<DockerCon
         return Ok(None);
     }
 
-    let Some(container) = super::description(directory) else {
-        let is_complete = config.exists() && directory.join(super::HOST_CONFIG).exists();
-        anyhow::ensure!(
-            !is_complete,
-            "cannot read Docker's files in {}",
-            directory.display()
-        );
+    let Some(container) = super::description(directory)? else {
         return Ok(None);
     };
     let is_member = container
@@ -140,46 +138,52 @@ fn waiting(directory: &Path, network: &NetworkFilter) -> Result<Option<DockerCon
 }
 
 /// Returns the paths of the namespaces that Docker has mounted, by their file names.
-fn mounted_namespaces() -> BTreeMap<String, String> {
+fn mounted_namespaces() -> Result<BTreeMap<String, String>> {
     let mut mounted = BTreeMap::new();
 
     for table in MOUNT_TABLES {
-        let text = fs::read_to_string(table).unwrap_or_default();
-        for (key, path) in text.lines().filter_map(sandbox_mount) {
-            mounted.insert(key.to_owned(), path.to_owned());
+        let bytes = fs::read(table).with_context(|| format!("cannot read {table}"))?;
+
+        // Any user may mount something at a path that is not UTF-8, so parse only the namespaces.
+        let text = String::from_utf8_lossy(&bytes);
+        for line in text.lines().filter(|line| line.contains(" - nsfs ")) {
+            mounted.extend(sandbox_mount(&MountInfo::from_line(line)?));
         }
     }
 
-    mounted
+    Ok(mounted)
 }
 
-/// Returns the file name and the path of a namespace of Docker in one line of `mountinfo`
-/// (proc_pid_mountinfo(5)).
-fn sandbox_mount(line: &str) -> Option<(&str, &str)> {
-    let mut fields = line.split(' ').skip(3);
-    let is_namespace = fields.next()?.starts_with("net:");
-    let path = fields.next()?;
-
+/// Returns the file name and the path of a mount, if it is one of Docker's namespaces.
+fn sandbox_mount(mount: &MountInfo) -> Option<(String, String)> {
+    let path = mount.mount_point.to_str()?;
     let (_, key) = path.rsplit_once("/netns/")?;
     let is_key = key.len() == KEY_LENGTH && key.bytes().all(|byte| byte.is_ascii_hexdigit());
 
-    (is_namespace && is_key).then_some((key, path))
+    (mount.root.starts_with("net:") && is_key).then(|| (key.to_owned(), path.to_owned()))
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 
     #[test]
     fn only_dockers_namespaces_are_taken_from_the_mounts() {
         let line = |root: &str, path: &str| {
-            format!("612 29 0:4 {root} {path} rw shared:322 - nsfs nsfs rw")
+            MountInfo::from_line(&format!(
+                "612 29 0:4 {root} {path} rw shared:322 - nsfs nsfs rw"
+            ))
+            .unwrap()
         };
 
         let docker = line("net:[4026532633]", "/run/docker/netns/0123456789ab");
         assert_eq!(
             sandbox_mount(&docker),
-            Some(("0123456789ab", "/run/docker/netns/0123456789ab"))
+            Some((
+                "0123456789ab".into(),
+                "/run/docker/netns/0123456789ab".into()
+            ))
         );
 
         for other in [
@@ -187,7 +191,7 @@ mod tests {
             line("net:[4026532633]", "/run/netns/cni-0123456789ab"),
             line("/", "/srv/netns/0123456789ab"),
         ] {
-            assert_eq!(sandbox_mount(&other), None, "{other}");
+            assert_eq!(sandbox_mount(&other), None, "{other:?}");
         }
     }
 }

@@ -119,11 +119,31 @@ pub(crate) async fn remove_from_hosts(host: &DockerHost, endpoint: &EndpointId) 
 /// Corrects the line for one address in the hosts file of a starting container. Errors are ignored,
 /// because the container's first update edits the file again and reports them.
 pub(crate) fn correct_hosts_early(container: &DockerContainer, address: IpAddr) {
-    let _ = edit_hosts(
+    let edited = edit_hosts(
         container.hosts_file.as_deref(),
         container.id.as_str(),
-        |lines| lines.unmap(address),
+        |lines| correct_line(lines, container, address, FinishingTrigger::Join),
     );
+
+    if let Err(error) = edited {
+        tracing::trace!(%error, "cannot correct the hosts file of a container yet");
+    }
+}
+
+/// Corrects the line for one address. A missing one is added only while the container joins, because
+/// the container itself may remove it later.
+fn correct_line(
+    lines: &mut HostsFileLines,
+    container: &DockerContainer,
+    address: IpAddr,
+    trigger: FinishingTrigger,
+) {
+    let may_be_missing = container.has_ipv6_off && trigger == FinishingTrigger::Join;
+
+    match container.names_in_hosts_file() {
+        Some(names) if may_be_missing => lines.ensure(address, &names),
+        _ => lines.unmap(address),
+    }
 }
 
 fn correct_hosts(
@@ -143,7 +163,7 @@ fn correct_hosts(
                 .iter()
                 .filter_map(|interface| interface.addresses.first())
             {
-                lines.unmap(address.ip());
+                correct_line(lines, container, address.ip(), trigger);
             }
         },
     );

@@ -9,6 +9,7 @@ use weave_api_types::Notice;
 use weave_containers::{ContainerId, TrackerEvent};
 use weave_docker_client::events::{self, EngineEvent};
 use weave_node::ContainerLife;
+use weave_os::channel::SendOrDiscard as _;
 use weave_process::problems;
 use weave_types::owner::OwnerId;
 
@@ -87,16 +88,18 @@ impl EngineFollower {
         let ids = running.iter().map(OwnerId::from).collect();
         let running = running.into_iter().collect();
 
-        // The node releases the resources of all containers that are not listed. The call fails
-        // only if the daemon is stopping.
+        // The node releases the resources of all containers that are not listed.
         let control = self.host.endpoints.control();
-        let _ = control.tell(ContainerLife::Running { ids, first }).await;
+        if let Err(error) = control.tell(ContainerLife::Running { ids, first }).await {
+            tracing::debug!(%error, "cannot tell the node which containers run");
+        }
 
         availability::set_serving(true);
         control.host.policy().preload();
 
         self.lifecycle
             .send(TrackerEvent::EngineConnected { running });
+        self.host.networks.list_changed.notify_one();
         self.check_now.notify_one();
     }
 
@@ -111,11 +114,13 @@ impl EngineFollower {
             self.lifecycle.send(TrackerEvent::EngineAbsent);
         }
 
-        // Ignore a failure to send: the daemon only waits briefly for the first check.
-        let _ = first_check.send(());
+        first_check.send_or_discard(());
 
         loop {
-            let _ = tokio::time::timeout(CHECK_INTERVAL, self.check_now.notified()).await;
+            tokio::select! {
+                () = self.check_now.notified() => {}
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            }
             self.check(keeper.as_mut()).await;
         }
     }

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use tokio::sync::oneshot::error::RecvError;
 use tokio::sync::{mpsc, oneshot};
 use weave_containers::{
     AddressRequest, CallAnswer, CallId, ContainerId, EndpointId, JoinAdmission, JoinRequest,
     StartRefusal, TrackerEvent,
 };
+use weave_os::channel::SendOrDiscard as _;
 
 /// Event for the tracker.
 pub(crate) struct TrackerMessage {
@@ -57,7 +59,8 @@ impl LifecycleHandle {
 
     /// Passes on an event. Does nothing once the task has ended.
     pub(crate) fn send(&self, event: TrackerEvent) {
-        let _ = self.queue.send(TrackerMessage { event, reply: None });
+        self.queue
+            .send_or_discard(TrackerMessage { event, reply: None });
     }
 
     fn call(
@@ -68,7 +71,7 @@ impl LifecycleHandle {
         let (reply, answer) = oneshot::channel();
 
         // If the task has ended, the reply is dropped, which wakes the caller.
-        let _ = self.queue.send(TrackerMessage {
+        self.queue.send_or_discard(TrackerMessage {
             event: event_for(call),
             reply: Some((call, reply)),
         });
@@ -126,13 +129,13 @@ impl LifecycleHandle {
     /// Handles Docker's call `EndpointOperInfo`.
     pub(crate) async fn endpoint_info(&self, endpoint: EndpointId) {
         let (_, answer) = self.call(|call| TrackerEvent::EndpointInfo { call, endpoint });
-        let _ = answer.await;
+        until_answered(answer).await;
     }
 
     /// Waits until no starting container needs this daemon.
     pub(crate) async fn wait_for_starts(&self) {
         let (_, answer) = self.call(TrackerEvent::AwaitStarts);
-        let _ = answer.await;
+        until_answered(answer).await;
     }
 
     /// Registers a client that is about to start the container with this full ID.
@@ -152,7 +155,14 @@ impl LifecycleHandle {
             call,
             container,
         });
-        let _ = (&mut call.answer).await;
+        until_answered(&mut call.answer).await;
+    }
+}
+
+/// Waits for an answer that has no content, or for the end of the tracker's task.
+async fn until_answered(answer: impl Future<Output = Result<CallAnswer, RecvError>>) {
+    if answer.await.is_err() {
+        tracing::debug!("the container tracker has ended");
     }
 }
 

@@ -15,11 +15,11 @@ mod update;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use tokio::sync::{Notify, Semaphore, oneshot};
-use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
+use tokio::task::{AbortHandle, JoinError, JoinSet, spawn_blocking};
 use weave_api_types::Notice;
 use weave_containers::{
     CallAnswer, CallId, ContainerId, ContainerTracker, EndpointId, FailureKind, RuleProblem,
@@ -30,6 +30,7 @@ use weave_endpoints::Endpoints;
 use weave_names::entry::Readiness;
 use weave_netlink::link::Link;
 use weave_node::NodeInput;
+use weave_os::channel::SendOrDiscard as _;
 use weave_policy::world::World;
 use weave_process::{problems, ticks};
 use weave_types::address::Cidr;
@@ -182,25 +183,17 @@ pub(crate) struct Lifecycle {
 
 impl Lifecycle {
     pub(crate) fn new(host: Arc<DockerHost>) -> Self {
-        // Ignore a failure to load the saved containers. They can still be inspected once the API
-        // answers.
-        let store = &host.endpoints.control().store;
-        let saved = store
-            .load_prefixed::<SavedContainer>(STORE_PREFIX)
-            .unwrap_or_default()
-            .into_iter()
-            .map(|(id, saved)| (ContainerId::new(id), saved));
-
+        let saved = load_saved(&host.endpoints);
         let config = TrackerConfig {
             follows_engine: host.docker.is_some(),
             epoch: UNIX_EPOCH
                 .elapsed()
-                .unwrap_or_default()
+                .unwrap_or(Duration::ZERO)
                 .saturating_sub(now()),
         };
 
         Self {
-            tracker: ContainerTracker::new(now(), config, saved.collect()),
+            tracker: ContainerTracker::new(now(), config, saved),
             host,
             replies: BTreeMap::new(),
             starts: BTreeMap::new(),
@@ -218,9 +211,10 @@ impl Lifecycle {
                     Some(message) => Some(self.accept(message)),
                     None => return,
                 },
-                Some(joined) = self.tasks.join_next_with_id() => {
-                    joined.ok().and_then(|(task, finished)| self.collect(task, finished))
-                }
+                Some(joined) = self.tasks.join_next_with_id() => match joined {
+                    Ok((task, finished)) => self.collect(task, finished),
+                    Err(error) => self.fail_step(&error),
+                },
                 () = sleep_until(self.tracker.next_deadline()) => Some(TrackerEvent::Timeout),
             };
 
@@ -282,6 +276,33 @@ impl Lifecycle {
         }
     }
 
+    /// Turns the panic of a step into its failure. Returns `None` for a step that was cancelled,
+    /// because its job has ended.
+    fn fail_step(&self, error: &JoinError) -> Option<TrackerEvent> {
+        let reason = error.to_string();
+
+        if let Some((endpoint, _)) = self
+            .starts
+            .iter()
+            .find(|(_, job)| job.is_running(error.id()))
+        {
+            return Some(TrackerEvent::StartStepFinished {
+                endpoint: endpoint.clone(),
+                outcome: StartOutcome::Failed(reason),
+            });
+        }
+
+        let (container, _) = self
+            .updates
+            .iter()
+            .find(|(_, job)| job.is_running(error.id()))?;
+        let kind = FailureKind::Other;
+        Some(TrackerEvent::UpdateStepFinished {
+            container: container.clone(),
+            outcome: UpdateOutcome::Failed(UpdateFailure { kind, reason }),
+        })
+    }
+
     async fn perform(&mut self, action: TrackerAction) {
         let node = &self.host.endpoints.control().node;
 
@@ -313,9 +334,16 @@ impl Lifecycle {
             TrackerAction::ConnectNow => self.host.connect_now.notify_one(),
 
             TrackerAction::Save { container, saved } => {
-                let value = saved.and_then(|saved| serde_json::to_value(saved).ok());
-                node.tell(NodeInput::Save(format!("{STORE_PREFIX}{container}"), value))
-                    .await;
+                match saved.map(serde_json::to_value).transpose() {
+                    Ok(value) => {
+                        problems::end_failure(&damaged_record(&container));
+                        node.tell(NodeInput::Save(format!("{STORE_PREFIX}{container}"), value))
+                            .await;
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, %container, "cannot save a container's state")
+                    }
+                }
             }
             TrackerAction::SetReady {
                 container,
@@ -341,8 +369,7 @@ impl Lifecycle {
 
             TrackerAction::Answer { call, answer } => {
                 if let Some(reply) = self.replies.remove(&call) {
-                    // Ignore a failure to send, as the caller may have stopped waiting.
-                    let _ = reply.send(answer);
+                    reply.send_or_discard(answer);
                 }
             }
         }
@@ -372,6 +399,26 @@ impl Lifecycle {
             FinishedTask::UpdateStep { job, outcome }
         }));
     }
+}
+
+/// Reads the saved containers. Each is parsed by itself, so that a damaged one doesn't make the
+/// tracker forget which of the others are restricted.
+fn load_saved(endpoints: &Endpoints) -> BTreeMap<ContainerId, SavedContainer> {
+    let mut all = BTreeMap::new();
+
+    for (id, saved) in endpoints.control().store.load_each(STORE_PREFIX) {
+        let id = ContainerId::new(id);
+        match saved {
+            Ok(saved) => drop(all.insert(id, saved)),
+            Err(error) => problems::record_failure(&damaged_record(&id), Err(error)),
+        }
+    }
+
+    all
+}
+
+fn damaged_record(id: &ContainerId) -> String {
+    format!("the saved state of container {id:.12} is lost")
 }
 
 fn now() -> Now {
@@ -411,17 +458,24 @@ fn scan_files(directories: BTreeMap<ContainerId, PathBuf>, earlier: &WriteTimes)
     let mut running = Vec::new();
 
     for (id, directory) in directories {
-        let Some(time) = internals::write_time(&directory) else {
-            continue;
+        let mut scan = || -> anyhow::Result<()> {
+            let Some(time) = internals::write_time(&directory)? else {
+                return Ok(());
+            };
+            if earlier.get(&id) != Some(&time)
+                && internals::running_container(&id, &directory)?.is_some()
+            {
+                running.push(id.clone());
+            }
+
+            write_times.insert(id.clone(), time);
+            Ok(())
         };
 
-        if earlier.get(&id) != Some(&time)
-            && internals::running_container(&id, &directory).is_some()
-        {
-            running.push(id.clone());
+        // Without its time, the next scan reads the description again.
+        if let Err(error) = scan() {
+            tracing::debug!(error = %format_args!("{error:#}"), container = %id, "cannot scan container");
         }
-
-        write_times.insert(id, time);
     }
 
     FinishedTask::Scan {
@@ -431,12 +485,13 @@ fn scan_files(directories: BTreeMap<ContainerId, PathBuf>, earlier: &WriteTimes)
 }
 
 /// Describes a running container from the engine's files instead of the API. The files don't
-/// include the image's settings, so those are taken from `saved`.
+/// include the image's settings, so those are taken from `saved`. After `None`, only the API can
+/// tell whether the container runs.
 async fn read_running(id: ContainerId, saved: SavedContainer) -> Option<crate::DockerContainer> {
     let directory = saved.directory?;
     let read = spawn_blocking(move || internals::running_container(&id, &directory));
 
-    let mut container = read.await.ok()??;
+    let mut container = read.await.ok()?.ok()??;
     container.image = saved.image;
 
     Some(container)

@@ -20,7 +20,7 @@ use weave_endpoints::{
 use weave_names::containers::{self, DnsClient};
 use weave_netlink::NetError;
 use weave_node::{ContainerLife, RequestError};
-use weave_process::problems::ContainerFeature;
+use weave_process::problems::{self, ContainerFeature};
 use weave_process::{kill, stderr};
 use weave_types::address::Cidr;
 use weave_types::owner::OwnerId;
@@ -224,7 +224,7 @@ impl UpdateJob {
 
         let found = match found {
             Some(found) if found.running => Arc::new(found),
-            Some(found) if found.is_restarting && self.would_escape(&found) => {
+            Some(found) if found.is_restarting && self.would_escape(&found)? => {
                 return Ok(UpdateOutcome::Escaping);
             }
             Some(_) => return Ok(UpdateOutcome::Stopped),
@@ -240,7 +240,7 @@ impl UpdateJob {
                 ContainerError::Died(_)
                 | ContainerError::NotRunning(_)
                 | ContainerError::OtherHost { .. },
-            ) if self.would_escape(&found) => {
+            ) if self.would_escape(&found)? => {
                 return Ok(UpdateOutcome::Escaping);
             }
             Err(
@@ -281,7 +281,7 @@ impl UpdateJob {
     /// Returns whether Docker would restart an exited sandbox (a container with the label
     /// `weave.egress`) without weave confining it. This matters for one that exits at once, which
     /// is never seen running.
-    fn would_escape(&self, found: &DockerContainer) -> bool {
+    fn would_escape(&self, found: &DockerContainer) -> Result<bool, StepError> {
         let is_confined_at_start = found.network_mode == "none"
             || found.waits_for_weave()
             || found
@@ -289,7 +289,15 @@ impl UpdateJob {
                 .iter()
                 .any(|endpoint| self.host.is_weave_network(endpoint));
 
-        found.is_sandbox() && found.has_restart_policy && !is_confined_at_start
+        let would_escape = found.is_sandbox() && found.has_restart_policy && !is_confined_at_start;
+
+        // The consequence, the end of its restart policy, cannot be undone.
+        if would_escape && !self.host.networks.is_complete() {
+            return Err(StepError::Engine(
+                "weave's Docker networks are unknown".to_owned(),
+            ));
+        }
+        Ok(would_escape)
     }
 
     fn explain(&self, text: &str) {
@@ -338,7 +346,7 @@ impl UpdateJob {
                     .any(|endpoint| self.host.is_weave_network(endpoint))
             })
             .map(|found| weave_api_types::Notice::ImageUnknown(found.name.clone()));
-        weave_process::problems::set_notice(&format!("image of {}", self.id), notice);
+        problems::set_notice(&format!("image of {}", self.id), notice);
     }
 
     async fn endpoints_with_record(&self, found: &DockerContainer) -> BTreeMap<String, EndpointId> {
@@ -397,7 +405,7 @@ impl UpdateJob {
                 self.ours.insert(endpoint.network.clone(), id.clone());
                 unadopted.push(id);
             } else {
-                has_lost_endpoint |= self.has_lost_interface(endpoint).await;
+                has_lost_endpoint |= self.has_lost_interface(endpoint).await?;
             }
         }
 
@@ -426,20 +434,20 @@ impl UpdateJob {
     }
 
     /// Returns whether an endpoint is on a weave network, and its port is gone.
-    async fn has_lost_interface(&self, endpoint: &NetworkEndpoint) -> bool {
+    async fn has_lost_interface(&self, endpoint: &NetworkEndpoint) -> Result<bool, NetError> {
         // An endpoint has no ID until Docker has created it.
         let (Some(id), Some(network_id)) = (&endpoint.id, &endpoint.network_id) else {
-            return false;
+            return Ok(false);
         };
         if !self.host.networks.contains(network_id) {
-            return false;
+            return Ok(false);
         }
 
         let port = match self.bridge_address(endpoint) {
             Some(address) => plugin_pair::port(&docker_veth::endpoint_id(address.addr.into())),
             None => plugin_pair::port(id.as_str()),
         };
-        matches!(self.endpoints().netlink().find_link(&port).await, Ok(None))
+        Ok(self.endpoints().netlink().find_link(&port).await?.is_none())
     }
 
     async fn report(&self, status: ContainerStatus) -> Result<(), Error> {
@@ -482,6 +490,7 @@ impl UpdateJob {
     }
 
     async fn end_run(&self) {
+        problems::end_failure(&self.not_killed());
         self.set_dns_client(None);
         self.host.dns.leave(&self.sandbox_key()).await;
         self.host.dns.leave(&starting_key(&self.id)).await;
@@ -635,9 +644,15 @@ impl UpdateJob {
             })
         };
 
-        if let Err(error) = killed {
-            tracing::warn!(%error, "cannot kill container");
-        }
+        problems::record_failure(&self.not_killed(), killed);
+    }
+
+    /// Returns the subject of a failure to kill the container. The tracker tries again.
+    fn not_killed(&self) -> String {
+        format!(
+            "container {:.12} must not run, but cannot be killed",
+            self.id
+        )
     }
 
     /// Returns the addresses for which the container's command waits, if it was created through the

@@ -161,6 +161,10 @@ impl PluginBackend for Endpoints {
 
     async fn ping(&self) {
         // The node answers this request at once, also while it starts.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "any answer shows that the loop is alive"
+        )]
         let _ = self.control().node.has_synced_policies().await;
     }
 

@@ -15,6 +15,7 @@ use weave_containers::{ContainerId, EndpointId};
 use weave_docker_client::containers::{
     self, ContainerAction, ContainerDetails, ContainerStatus, RestartMode, Selection,
 };
+use weave_os::file::IfFound as _;
 use weave_types::file_names;
 
 use super::UNAVAILABLE_CODE;
@@ -54,7 +55,9 @@ impl Backlog {
             PendingRemoval::Address(address) => format!("{address}\n"),
             PendingRemoval::Endpoint(id) => format!("endpoint {id}\n"),
         };
-        let _ = Self::append(self.removals.clone(), line).await;
+        if let Err(error) = Self::append(self.removals.clone(), line).await {
+            tracing::warn!(%error, "cannot write the backlog");
+        }
     }
 
     /// Records that a container could not start. Doesn't wait for the write, because a hanging disk
@@ -77,34 +80,37 @@ impl Backlog {
 
     /// Returns the recorded removals. Each is returned at most once, because its address may have a
     /// new owner later.
-    pub(crate) async fn take_removals(&self) -> Vec<PendingRemoval> {
-        let text = Self::take(self.removals.clone()).await.unwrap_or_default();
+    pub(crate) async fn take_removals(&self) -> io::Result<Vec<PendingRemoval>> {
+        let text = Self::take(self.removals.clone()).await?;
+        let lines = text.iter().flat_map(|text| text.lines());
 
-        text.lines()
+        Ok(lines
             .filter_map(|line| match line.strip_prefix("endpoint ") {
                 Some(id) => Some(PendingRemoval::Endpoint(EndpointId::new(id))),
                 None => line.parse().ok().map(PendingRemoval::Address),
             })
-            .collect()
+            .collect())
     }
 
-    /// Returns whether a refusal has been recorded since the last call.
+    /// Returns whether a refusal may have been recorded since the last call.
     pub(crate) async fn take_refusal(&self) -> bool {
-        Self::take(self.refused.clone()).await.is_ok()
+        !matches!(Self::take(self.refused.clone()).await, Ok(None))
     }
 
-    async fn take(path: PathBuf) -> io::Result<String> {
+    /// Removes a file, and returns its text.
+    async fn take(path: PathBuf) -> io::Result<Option<String>> {
         // The file is usually absent, and the kernel can tell so without reading the disk.
-        if !path.exists() {
-            return Err(io::ErrorKind::NotFound.into());
+        if !path.try_exists()? {
+            return Ok(None);
         }
 
-        tokio::task::spawn_blocking(move || {
+        // Remove it before reading, so that a line that is added meanwhile goes into a new file.
+        let taken = tokio::task::spawn_blocking(move || {
             let file = std::fs::File::open(&path)?;
             std::fs::remove_file(&path)?;
             io::read_to_string(file)
-        })
-        .await?
+        });
+        taken.await?.if_found()
     }
 }
 
@@ -140,11 +146,10 @@ impl ContainerRestarter {
     /// # Errors
     /// If the engine at `host` doesn't answer.
     pub(crate) async fn run(&mut self, host: &EngineUrl) -> Result<bool, DockerError> {
-        let mut failed = list_failed(host).await?;
+        let (mut failed, mut is_done) = list_failed(host).await?;
         // A sidecar can start only after its parent.
         failed.sort_by_key(|container| container.parent.is_some());
 
-        let mut is_done = true;
         for FailedContainer {
             id,
             name,
@@ -187,20 +192,34 @@ impl ContainerRestarter {
     }
 }
 
-async fn list_failed(host: &EngineUrl) -> Result<Vec<FailedContainer>, DockerError> {
+/// Returns the failed containers, and whether no other can turn out to be one.
+async fn list_failed(host: &EngineUrl) -> Result<(Vec<FailedContainer>, bool), DockerError> {
     let mut failed = Vec::new();
+    let mut is_complete = true;
 
     for listed in containers::list::<IgnoredAny>(host, Selection::All).await? {
-        if listed.is_running() {
+        if listed.is_running() || listed.status == ContainerStatus::Dead {
             continue;
         }
-        let found = containers::find::<ContainerDetails<IgnoredAny>>(host, listed.id.as_str());
-        let Some(details) = found.await? else {
-            continue;
-        };
+
+        // An inspection waits while Docker starts the container, and so sees how that has ended.
+        let details: ContainerDetails<IgnoredAny> =
+            match containers::find(host, listed.id.as_str()).await {
+                Ok(Some(details)) => details,
+                Ok(None) => continue,
+                Err(DockerError::Refused(error)) => {
+                    tracing::debug!(%error, container = listed.name(), "cannot inspect container");
+                    is_complete = false;
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
         let Some(error) = &details.state.error else {
             continue;
         };
+
+        // Docker saves the error of a failed restart before it gives the container up.
+        is_complete &= !details.state.restarting;
 
         if details.state.status == ContainerStatus::Exited && docker_would_start(&details).await {
             let parent = details.host_config.network_mode.strip_prefix("container:");
@@ -216,7 +235,7 @@ async fn list_failed(host: &EngineUrl) -> Result<Vec<FailedContainer>, DockerErr
         }
     }
 
-    Ok(failed)
+    Ok((failed, is_complete))
 }
 
 /// Returns whether Docker, at its own next start, would start a failed container.
@@ -306,7 +325,10 @@ mod tests {
             backlog.add(removal).await;
         }
 
-        assert_eq!(backlog.take_removals().await, removals());
-        assert_eq!(backlog.take_removals().await, []);
+        assert_eq!(backlog.take_removals().await.unwrap(), removals());
+        assert_eq!(backlog.take_removals().await.unwrap(), []);
+
+        std::fs::create_dir(&backlog.removals).unwrap();
+        assert!(backlog.take_removals().await.is_err(), "it is unreadable");
     }
 }

@@ -215,7 +215,9 @@ impl<B: PluginBackend> Plugin<B> {
 
         // After this error Docker abandons the endpoint without releasing its IPv4 address. Clean
         // up here, or the network's next endpoint would wait for a veth that never appears.
-        let _ = self.end_endpoint(pool, addr.into()).await;
+        if let Err(error) = self.end_endpoint(pool, addr.into()).await {
+            tracing::warn!(%error, "cannot release the address of a refused endpoint");
+        }
         Err(refusal)
     }
 
@@ -261,7 +263,9 @@ impl<B: PluginBackend> Plugin<B> {
 
         // Docker never received this address, so it won't release it. Release it here, and report
         // the original error even if that fails.
-        let _ = self.release_address(pool, address.ip()).await;
+        if let Err(error) = self.release_address(pool, address.ip()).await {
+            tracing::warn!(%error, "cannot release the address of a refused endpoint");
+        }
         Err(refusal)
     }
 

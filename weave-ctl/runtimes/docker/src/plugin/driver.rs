@@ -5,9 +5,7 @@
 //! driver protocol. A `NetworkDriver` describes one of the sockets at which Docker finds the
 //! plugin.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
@@ -21,7 +19,7 @@ use weave_types::usable;
 use super::backend::PluginBackend;
 use super::backlog::{Backlog, PendingRemoval};
 use super::bridge_ipam::LatestAddresses;
-use super::ipam::PromisedAddresses;
+use super::ipam::{PromisedAddresses, UnreleasedAddresses};
 use super::named::PendingNetworkChanges;
 use super::server::PluginRequest;
 use super::{PluginRefusal, routes};
@@ -29,7 +27,10 @@ use crate::lifecycle::{DockerHost, LifecycleHandle, finishing};
 use crate::network_records::{
     self, DockerNetworkKind, DockerNetworkRecord, DockerNetworkStore, GENERIC,
 };
-use crate::{DockerError, EngineUrl, NoEngine};
+use crate::{DockerError, EngineUrl, NoEngine, bridge_options, internals};
+
+/// Option of an endpoint that names its interface in the container.
+const INTERFACE_NAME: &str = "com.docker.network.endpoint.ifname";
 
 /// Network driver, as registered at Docker.
 #[derive(Clone, Debug)]
@@ -87,41 +88,20 @@ impl DriverScope {
     #[must_use]
     pub(crate) fn as_str(self) -> &'static str {
         match self {
-            Self::GlobalIfClusterStore if !has_cluster_store(Path::new("/")) => "local",
+            Self::GlobalIfClusterStore if !has_cluster_store() => "local",
             Self::Global | Self::GlobalIfClusterStore => "global",
             Self::Local => "local",
         }
     }
 }
 
-/// True if the Docker engine of this host uses a cluster store (possible up to release 20.10).
-/// Inspects files and processes, because the engine may still be starting and not answer requests.
-fn has_cluster_store(root: &Path) -> bool {
-    let processes = fs::read_dir(root.join("proc"))
-        .into_iter()
-        .flatten()
-        .flatten();
-
-    mentions_cluster_store(root.join("etc/docker/daemon.json"))
-        || processes.map(|entry| entry.path()).any(|process| {
-            is_docker_process(&process) && mentions_cluster_store(process.join("cmdline"))
-        })
-}
-
-fn mentions_cluster_store(file: PathBuf) -> bool {
-    fs::read_to_string(file).is_ok_and(|text| text.contains("cluster-store"))
-}
-
-/// Returns whether a process directory in `/proc` belongs to the Docker engine.
-fn is_docker_process(process: &Path) -> bool {
-    let name = fs::read_to_string(process.join("comm"));
-
-    // Any user can give a process this name, so check the owner too.
-    let is_trusted = process
-        .metadata()
-        .is_ok_and(|owner| owner.uid() == nix::unistd::geteuid().as_raw());
-
-    is_trusted && name.is_ok_and(|name| matches!(name.trim_end(), "dockerd" | "docker"))
+/// Returns whether this host's engine is known to use a cluster store. It may still be starting, so
+/// it can't be asked, and an error in place of a scope would make it drop the driver.
+fn has_cluster_store() -> bool {
+    internals::has_cluster_store(Path::new("/")).unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot tell whether Docker has a cluster store; its networks are local");
+        false
+    })
 }
 
 /// Network plugin for all drivers.
@@ -145,6 +125,7 @@ pub struct Plugin<B> {
     pub(crate) containers: Option<ContainerServices>,
     pub(crate) changes: PendingNetworkChanges,
     pub(crate) promised: PromisedAddresses,
+    pub(crate) unreleased: UnreleasedAddresses,
     pub(crate) latest: LatestAddresses,
 }
 
@@ -161,13 +142,18 @@ impl<B: PluginBackend> Plugin<B> {
     }
 
     /// Carries out the removals that the standby process reported to Docker as done while the
-    /// daemon was unavailable.
-    pub(crate) async fn catch_up(&self) {
+    /// daemon was unavailable. After an error they are still pending.
+    pub(crate) async fn catch_up(&self) -> Result<(), PluginRefusal> {
         if B::STANDBY {
-            return;
+            return Ok(());
         }
 
-        for removal in self.backlog.take_removals().await {
+        for removal in self
+            .backlog
+            .take_removals()
+            .await
+            .map_err(PluginRefusal::Backlog)?
+        {
             match removal {
                 PendingRemoval::Endpoint(id) => self.delete_endpoint(&id).await,
                 PendingRemoval::Address(address) => {
@@ -182,6 +168,8 @@ impl<B: PluginBackend> Plugin<B> {
                 }
             }
         }
+
+        Ok(())
     }
 
     /// Handles `CreateNetwork`.
@@ -190,7 +178,10 @@ impl<B: PluginBackend> Plugin<B> {
         // multicast setting instead of the request's options.
         let multicast = match self.v2_multicast {
             Some(multicast) => Some(multicast),
-            None => network_records::multicast_of_request(request.options.as_ref())?,
+            None => {
+                check_no_bridge_option(request)?;
+                network_records::multicast_of_request(request.options.as_ref())?
+            }
         };
 
         // Skip subnets from Docker's `null` IPAM driver. It assigns no addresses, and reports
@@ -243,6 +234,10 @@ impl<B: PluginBackend> Plugin<B> {
         &self,
         request: &PluginRequest,
     ) -> Result<Value, PluginRefusal> {
+        if request.option(INTERFACE_NAME).is_some() {
+            return Err(PluginRefusal::BridgeOption(INTERFACE_NAME.to_owned()));
+        }
+
         let interface = request
             .interface
             .as_ref()
@@ -295,7 +290,7 @@ impl<B: PluginBackend> Plugin<B> {
         self.end_services(id).await;
     }
 
-    async fn end_services(&self, id: &EndpointId) {
+    pub(super) async fn end_services(&self, id: &EndpointId) {
         if let Some(ContainerServices { host, lifecycle }) = &self.containers {
             lifecycle.send(TrackerEvent::EndpointLeft(id.clone()));
             host.dns.leave(id.as_str()).await;
@@ -388,48 +383,25 @@ impl<B: PluginBackend> Plugin<B> {
     }
 }
 
+/// Refuses a network that is meant to behave as an option of Docker's bridge driver says.
+fn check_no_bridge_option(request: &PluginRequest) -> Result<(), PluginRefusal> {
+    let given = request.option(GENERIC).and_then(Value::as_object);
+    let mut names = given.into_iter().flat_map(|options| options.keys());
+
+    match names.find(|name| bridge_options::is_of_bridge(name)) {
+        Some(name) => Err(PluginRefusal::BridgeOption(name.clone())),
+        None => Ok(()),
+    }
+}
+
 /// Parses a MAC address with colons or hyphens.
 fn parse_mac(text: &str) -> Option<Mac> {
     weave_netlink::parse_mac(&text.replace('-', ":"))
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-
-    fn write_file(root: &Path, path: &str, text: &str) {
-        let path = root.join(path);
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(path, text).unwrap();
-    }
-
-    #[test]
-    fn cluster_store_is_found_in_configuration_and_arguments() {
-        let dir = tempfile::tempdir().unwrap();
-        let root = dir.path();
-
-        write_file(root, "proc/7/comm", "grep\n");
-        write_file(root, "proc/7/cmdline", "grep\0--cluster-store\0");
-        write_file(root, "proc/8/comm", "dockerd\n");
-        write_file(root, "proc/8/cmdline", "dockerd\0--data-root\0/d\0");
-        assert!(!has_cluster_store(root));
-
-        write_file(
-            root,
-            "proc/8/cmdline",
-            "dockerd\0--cluster-store=etcd://e\0",
-        );
-        assert!(has_cluster_store(root));
-
-        write_file(root, "proc/8/cmdline", "dockerd\0");
-        write_file(
-            root,
-            "etc/docker/daemon.json",
-            "{\"cluster-store\": \"etcd://e\"}",
-        );
-        assert!(has_cluster_store(root));
-    }
 
     #[test]
     fn mac_addresses_are_parsed() {

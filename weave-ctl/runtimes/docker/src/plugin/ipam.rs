@@ -54,6 +54,11 @@ impl PromisedAddresses {
     }
 }
 
+/// Addresses that Docker has returned, but that are still saved as this host's, because the disk is
+/// full. Containers can have them again without another write.
+#[derive(Default)]
+pub(crate) struct UnreleasedAddresses(Mutex<BTreeSet<Address>>);
+
 /// Address that Docker asks for.
 #[derive(Clone, Copy)]
 enum AddressChoice<'a> {
@@ -197,13 +202,6 @@ impl AddressPool {
         self.to_docker(addr)
             .ok_or_else(|| PluginRefusal::Pool(self.to_string()))
     }
-
-    async fn release(self, backend: &impl PluginBackend, ip: IpAddr) -> Result<(), PluginRefusal> {
-        match self.to_allocator(ip) {
-            Some(addr) => backend.release(addr).await,
-            None => Ok(()),
-        }
-    }
 }
 
 impl<B: PluginBackend> Plugin<B> {
@@ -273,8 +271,33 @@ impl<B: PluginBackend> Plugin<B> {
             Err(full @ PluginRefusal::RangeFull(_)) => {
                 self.claim_end_of_range(pool, excluded).await.ok_or(full)
             }
+            Err(not_now @ PluginRefusal::NotNow(_)) => {
+                self.reuse_unreleased(pool, excluded).await.ok_or(not_now)
+            }
             allocated => allocated,
         }
+    }
+
+    async fn reuse_unreleased(
+        &self,
+        pool: AddressPool,
+        excluded: &BTreeSet<Address>,
+    ) -> Option<IpNetwork> {
+        let AddressPool::V4(_, range) = pool else {
+            return None;
+        };
+
+        let unreleased = self.unreleased.0.lock().clone();
+        for &addr in unreleased.difference(excluded) {
+            if range.range().contains(addr)
+                && let Ok(claimed) = self.promise(pool, IpAddr::V4(addr.into())).await
+            {
+                self.unreleased.0.lock().remove(&addr);
+                return Some(claimed);
+            }
+        }
+
+        None
     }
 
     /// Claims the first or last address of a named network's `ip_range`.
@@ -322,8 +345,10 @@ impl<B: PluginBackend> Plugin<B> {
         let is_named =
             matches!(pool, AddressPool::V4(subnet, _) if self.backend.networks().admits(subnet));
         if is_named && self.networks_with(pool).is_empty() {
-            // Ignore a failure here. `CreateEndpoint` repeats the lookup and reports the error.
-            let _ = self.look_up().await;
+            // `CreateEndpoint` repeats the lookup and reports the error.
+            if let Err(error) = self.look_up().await {
+                tracing::debug!(%error, "cannot look up the network of a pool");
+            }
         }
 
         // Several Docker networks can share this pool, and one success is enough. `CreateEndpoint`
@@ -388,7 +413,15 @@ impl<B: PluginBackend> Plugin<B> {
         }
 
         self.promised.remove(ip);
-        pool.release(&self.backend, ip).await
+        let Some(addr) = pool.to_allocator(ip) else {
+            return Ok(());
+        };
+
+        let released = self.backend.release(addr).await;
+        if matches!(released, Err(PluginRefusal::NotNow(_))) {
+            self.unreleased.0.lock().insert(addr);
+        }
+        released
     }
 }
 

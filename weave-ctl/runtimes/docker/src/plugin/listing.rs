@@ -12,7 +12,7 @@ use weave_types::network::Networks;
 
 use crate::network_records::{self, DockerNetworkKind, DockerNetworkRecord};
 use crate::placement::{PROJECT_LABEL, SavedPlacement};
-use crate::{DockerError, EngineUrl};
+use crate::{DockerError, EngineUrl, bridge_options};
 
 /// Docker network through which containers on plugin networks reach the outside world.
 pub(super) const GATEWAY_BRIDGE: &str = GWBRIDGE;
@@ -75,12 +75,14 @@ pub(super) async fn describe(
     host: &EngineUrl,
     drivers: &[String],
     table: &Networks,
+    weave_bridge: Option<&str>,
 ) -> Result<DockerNetworkRecord, DockerError> {
     let mut known = properties(network);
     let ipam = &network.ipam;
 
     if is_bridge_of(network, drivers) {
         known.kind = DockerNetworkKind::Bridge;
+        known.unsupported = bridge_options::check(&network.options, weave_bridge).err();
     } else if matches!(ipam.driver.as_str(), "" | DEFAULT_IPAM) {
         let info = system::info(host).await?;
         if network.scope == "local" && ipam.subnets.iter().any(|subnet| info.has_chosen(subnet)) {
@@ -167,6 +169,7 @@ mod tests {
             &engine,
             &drivers,
             &Networks::default(),
+            None,
         )
         .await?;
 

@@ -43,6 +43,9 @@ pub(crate) enum PluginRefusal {
     TimedOut,
     #[error("Docker has not told weave the name of this network yet; try again {UNAVAILABLE_CODE}")]
     Undescribed,
+    /// A removal that is still pending could later release the requested address.
+    #[error("weave cannot read the addresses that Docker has released: {0} {UNAVAILABLE_CODE}")]
+    Backlog(std::io::Error),
     /// This host can allocate no address until it reaches another one, or has room on its disk.
     #[error("{0} {UNAVAILABLE_CODE}")]
     NotNow(weave_endpoints::Error),
@@ -97,6 +100,14 @@ pub(crate) enum PluginRefusal {
          allocation range: remove that (see 'ip route'), or give --subnet"
     )]
     Routed,
+    #[error("cannot read this host's routes: {0}")]
+    Routes(std::io::Error),
+    #[error("{0}, and create the network again")]
+    Unsupported(crate::bridge_options::UnsupportedOption),
+    #[error(
+        "the option {0} has no effect with this network driver: remove it, or use a named network (docs/reference/docker.md)"
+    )]
+    BridgeOption(String),
     #[error("the address {0} is already in use: choose another one")]
     InUse(IpAddr),
     #[error(transparent)]
@@ -162,6 +173,7 @@ impl PluginRefusal {
             Self::NotRunning
                 | Self::TimedOut
                 | Self::Undescribed
+                | Self::Backlog(_)
                 | Self::NotNow(_)
                 | Self::StartLater(_)
         )

@@ -34,12 +34,9 @@ const CREATION: Duration = Duration::from_secs(30);
 const MAX_OFFERS: usize = 128;
 /// Interval at which the networks are compared with Docker's list.
 const INTERVAL: Duration = Duration::from_secs(30);
-/// Shorter interval that applies while a network is refused, so that `doctor` soon stops reporting
-/// the refusal once an admin has fixed its cause.
-const REFUSED_INTERVAL: Duration = Duration::from_secs(2);
-/// Delay between `CreateNetwork` and the next comparison with Docker's list. Docker lists a new
-/// network only after that call has returned.
-const SOON: Duration = Duration::from_millis(300);
+/// Shorter interval that applies while a network is refused or Docker's list is unknown, so that
+/// `doctor` soon stops reporting that once an admin has fixed its cause.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Pool that was given to Docker for a network that Docker hasn't finished creating.
 struct PoolOffer {
@@ -106,6 +103,7 @@ impl<B: PluginBackend> Plugin<B> {
             // Docker rejects a subnet that overlaps one of the host's routes, and then asks again
             // forever. Fail with a clear error instead.
             if routes::on_link()
+                .map_err(PluginRefusal::Routes)?
                 .iter()
                 .any(|route| route.overlaps(default))
             {
@@ -168,7 +166,6 @@ impl<B: PluginBackend> Plugin<B> {
 
         known.created = Some(Instant::now());
         self.networks.add(id, known);
-        self.networks.list_changed.notify_one();
 
         Ok(())
     }
@@ -225,8 +222,13 @@ impl<B: PluginBackend> Plugin<B> {
         }
     }
 
-    /// Checks that a bridge doesn't have the subnet of another network, and returns its gateway.
+    /// Checks that a bridge doesn't have the subnet of another network or an option without
+    /// effect, and returns its gateway.
     fn check_bridge(&self, known: &DockerNetworkRecord) -> Result<GatewayChoice, PluginRefusal> {
+        if let Some(option) = &known.unsupported {
+            return Err(PluginRefusal::Unsupported(option.clone()));
+        }
+
         let &[subnet] = known.subnets.as_slice() else {
             return Err(PluginRefusal::SeveralSubnets);
         };
@@ -364,6 +366,9 @@ impl<B: PluginBackend> Plugin<B> {
             listing::local_bridges(&listed, &self.drivers, |name| table.named(name).is_some());
         problems::set_notice("local bridges", bridges);
 
+        let containers = self.containers.as_ref();
+        let weave_bridge =
+            containers.map(|containers| containers.host.endpoints.settings().bridge.as_str());
         for network in &listed {
             let saved = self.networks.get(&network.id);
             if !listing::is_of(network, &self.drivers)
@@ -373,7 +378,8 @@ impl<B: PluginBackend> Plugin<B> {
             }
 
             let mut described =
-                listing::describe(network, self.engine()?, &self.drivers, &table).await?;
+                listing::describe(network, self.engine()?, &self.drivers, &table, weave_bridge)
+                    .await?;
             if saved.is_some() {
                 self.networks
                     .change(&network.id, |known| known.complete(described));
@@ -393,6 +399,10 @@ impl<B: PluginBackend> Plugin<B> {
             }
         }
 
+        if self.networks.removals() == removals {
+            self.networks.mark_complete();
+        }
+
         Ok(listed.into_iter().map(|network| network.id).collect())
     }
 
@@ -402,7 +412,11 @@ impl<B: PluginBackend> Plugin<B> {
         let asked = Instant::now();
         let before = self.networks.all();
 
-        let Ok(Ok(listed)) = tokio::time::timeout(INTERVAL / 2, self.learn()).await else {
+        let Ok(learnt) = tokio::time::timeout(INTERVAL / 2, self.learn()).await else {
+            return false;
+        };
+        availability::report("cannot list Docker's networks", learnt.as_ref().map(drop));
+        let Ok(listed) = learnt else {
             return false;
         };
 
@@ -419,30 +433,23 @@ impl<B: PluginBackend> Plugin<B> {
     /// returns.
     pub(crate) async fn follow_networks(&self) {
         loop {
-            let asked = Instant::now();
-
             // Register the saved networks first, so that an unresponsive Docker doesn't delay that.
             let mut has_refusal = self.settle_all().await;
-            if self.forget_removed().await {
+            let is_listed = self.forget_removed().await;
+            if is_listed {
                 has_refusal = self.settle_all().await;
                 self.release_all_unused().await;
             }
 
-            let awaits_name = self
-                .networks
-                .all()
-                .values()
-                .any(|known| known.name.is_none() && is_new(known, asked));
-            if !awaits_name {
-                let interval = if has_refusal {
-                    REFUSED_INTERVAL
-                } else {
-                    INTERVAL
-                };
-                let _ = tokio::time::timeout(interval, self.networks.list_changed.notified()).await;
+            let interval = if has_refusal || (!is_listed && availability::is_serving()) {
+                RETRY_INTERVAL
+            } else {
+                INTERVAL
+            };
+            tokio::select! {
+                () = self.networks.list_changed.notified() => {}
+                () = tokio::time::sleep(interval) => {}
             }
-
-            tokio::time::sleep(SOON).await;
         }
     }
 
@@ -480,6 +487,10 @@ impl<B: PluginBackend> Plugin<B> {
     }
 
     async fn release_all_unused(&self) {
+        if !self.networks.is_complete() {
+            return;
+        }
+
         let table = self.backend.networks();
         for entry in table.all() {
             for holder in &entry.local {

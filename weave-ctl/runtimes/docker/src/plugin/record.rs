@@ -1,7 +1,6 @@
 //! State file of the Docker plugin for `weave stop` and `weave reset`, which read it even after a
 //! crash of the daemon.
 
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -37,10 +36,12 @@ impl PluginRecord {
         self.docker.as_ref().ok_or(NoEngine)
     }
 
-    /// Reads the file. Returns `None` if it is missing or damaged.
-    #[must_use]
-    pub fn read(run_dir: &Path) -> Option<Self> {
-        file::read_json(&run_dir.join(FILE_NAME))
+    /// Reads the file. Returns `None` if it is missing.
+    ///
+    /// # Errors
+    /// If it is unreadable or damaged.
+    pub fn read(run_dir: &Path) -> io::Result<Option<Self>> {
+        file::read_json_if_present(&run_dir.join(FILE_NAME))
     }
 
     /// Writes the file.
@@ -52,24 +53,23 @@ impl PluginRecord {
     }
 }
 
-/// True if a process listens on the Unix socket at this path. Does not connect, because a
+/// Returns false if no process listens on the Unix socket at this path. Does not connect, because a
 /// connection could start a socket-activated service.
 #[must_use]
 pub fn is_in_use(path: &Path) -> bool {
-    let Some(path) = path.to_str() else {
-        return false;
+    let Ok(sockets) = procfs::net::unix() else {
+        return true;
     };
-    let sockets = fs::read_to_string("/proc/net/unix").unwrap_or_default();
 
-    // The path is the eighth field; unnamed sockets have none.
     sockets
-        .lines()
-        .any(|line| line.split_whitespace().nth(7) == Some(path))
+        .iter()
+        .any(|socket| socket.path.as_deref() == Some(path))
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::fs;
     use std::os::unix::net::UnixListener;
 
     use super::*;
@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn record_is_read_as_written() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(PluginRecord::read(dir.path()), None);
+        assert_eq!(PluginRecord::read(dir.path()).unwrap(), None);
 
         let record = PluginRecord {
             docker: EngineUrl::new("unix:///d"),
@@ -87,11 +87,11 @@ mod tests {
         };
 
         record.write(dir.path()).unwrap();
-        assert_eq!(PluginRecord::read(dir.path()), Some(record));
+        assert_eq!(PluginRecord::read(dir.path()).unwrap(), Some(record));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 
         fs::write(dir.path().join(FILE_NAME), "{}").unwrap();
-        assert_eq!(PluginRecord::read(dir.path()), None);
+        assert!(PluginRecord::read(dir.path()).is_err());
     }
 
     #[test]

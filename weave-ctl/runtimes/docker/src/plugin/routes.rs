@@ -12,16 +12,14 @@ const MULTICAST: Cidr = Cidr {
 };
 
 /// Returns the IPv4 subnets that the calling thread reaches without a gateway.
-pub(super) fn on_link() -> Vec<Cidr> {
-    let mut all = weave_os::route_table::read().unwrap_or_default();
+pub(super) fn on_link() -> std::io::Result<Vec<Cidr>> {
+    let mut all = weave_os::route_table::read()?;
     all.retain(|route| route.is_on_link);
-    all.iter().map(|route| route.destination).collect()
+    Ok(all.iter().map(|route| route.destination).collect())
 }
 
-/// Returns whether a container already has the multicast route. An earlier daemon or `weave attach`
-/// may have added it.
+/// Returns whether a container is known to have the multicast route. An earlier daemon or `weave
+/// attach` may have added it.
 pub(super) async fn has_multicast(ns: &Netns) -> bool {
-    ns.run(on_link)
-        .await
-        .is_ok_and(|routes| routes.contains(&MULTICAST))
+    matches!(ns.run(on_link).await, Ok(Ok(routes)) if routes.contains(&MULTICAST))
 }

@@ -214,7 +214,7 @@ async fn call_in_time<B: PluginBackend>(
     if name == "RequestAddress" {
         // Apply pending releases first, because Docker may be requesting an address that it
         // returned while the daemon was down. No timeout is needed here, as allocation has its own.
-        plugin.catch_up().await;
+        plugin.catch_up().await?;
         return call(plugin, driver, path, &body).await;
     }
 

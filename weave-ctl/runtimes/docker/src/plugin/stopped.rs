@@ -57,7 +57,10 @@ pub async fn list(
             ..EndpointContainer::default()
         };
 
-        // If the labels are invalid, list the container without them.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "a container with invalid labels is listed without them"
+        )]
         let _ = found.label(&mut container);
         containers.push(container);
     }

@@ -24,6 +24,7 @@ use super::PluginRefusal;
 use super::backend::PluginBackend as _;
 use super::driver::Plugin;
 use super::leaks::UnusedAddresses;
+use crate::availability;
 use crate::network_records::{DockerNetworkKind, DockerNetworkRecord};
 
 /// Shortest and longest pause between checks. Checks are frequent at first, because a host that has
@@ -33,6 +34,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// Time limit for claiming an address. It is short because Docker cannot remove the endpoint in the
 /// meantime.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
+const UNCHECKED: &str = "cannot check the containers on Docker's networks";
 
 /// Endpoint of a running container.
 struct RunningEndpoint {
@@ -80,12 +82,17 @@ impl Plugin<Endpoints> {
         let mut pause = MIN_PAUSE;
 
         loop {
-            if let Err(error) = self.check_members(&mut cut_off, &mut unused).await {
-                tracing::debug!(%error, "cannot check the containers on Docker's networks");
+            match self.check_members(&mut cut_off, &mut unused).await {
+                Ok(()) => availability::report(UNCHECKED, Ok(())),
+                Err(PluginRefusal::Network(error)) => availability::report(UNCHECKED, Err(&error)),
+                Err(error) => tracing::debug!(%error, "{UNCHECKED}"),
             }
 
             tokio::time::sleep(MIN_PAUSE).await;
-            let _ = timeout(pause, changes.changed()).await;
+            tokio::select! {
+                _ = changes.changed() => {}
+                () = tokio::time::sleep(pause) => {}
+            }
             pause = (pause * 2).min(MAX_PAUSE);
         }
     }
@@ -130,14 +137,24 @@ impl Plugin<Endpoints> {
 
         for ((id, member), fault) in members.iter().zip(faults) {
             let Some(why) = fault else { continue };
-            self.delete_endpoint(id).await;
 
             let RunningEndpoint {
                 container,
                 network_name,
                 ..
             } = member;
-            if cut_off.insert(id.clone()) {
+            let is_new = cut_off.insert(id.clone());
+
+            if let Err(error) = self.backend.delete_endpoint(id).await {
+                let text = format!(
+                    "cannot cut off container {container} from Docker's network {network_name} ({why}): {error}"
+                );
+                problems::set_notice(id.as_str(), Some(Notice::FaultyNetwork(text)));
+                continue;
+            }
+            self.end_services(id).await;
+
+            if is_new {
                 tracing::warn!(error = %why, %container, network = %network_name, "cut off a container");
             }
 

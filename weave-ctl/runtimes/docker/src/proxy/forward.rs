@@ -9,6 +9,7 @@ use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HOST, HeaderValue, UPGRADE};
 use hyper::{HeaderMap, Request, Response, Uri};
 use tokio::sync::{Notify, mpsc};
+use weave_os::channel::QueueOrDiscard as _;
 
 use super::body::{AnyBody, RelayedBody, error_response, request_body};
 use super::hijack::HijackedConnection;
@@ -79,7 +80,7 @@ impl Proxy {
 
         if is_stream(&response) {
             let hijack = HijackedConnection::new(response, upstream.stream, upstream.task).await?;
-            let _ = client.hijacks.send(hijack).await;
+            client.hijacks.send_or_discard(hijack).await;
             return pending().await;
         }
 

@@ -69,6 +69,10 @@ impl HijackedConnection {
         .await;
 
         // Tells the client that Docker has closed the connection.
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the client may have closed it first"
+        )]
         let _ = client.shutdown().await;
         copied.map(drop)
     }
@@ -124,7 +128,7 @@ impl AsyncRead for BodyReader {
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 None => return Poll::Ready(Ok(())),
                 Some(Err(error)) => return Poll::Ready(Err(io::Error::other(error))),
-                Some(Ok(frame)) => self.rest = frame.into_data().unwrap_or_default(),
+                Some(Ok(frame)) => self.rest = frame.data_ref().cloned().unwrap_or_default(),
             }
         }
 

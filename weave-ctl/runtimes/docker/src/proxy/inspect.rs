@@ -49,7 +49,7 @@ impl InspectTarget {
         #[serde(rename_all = "PascalCase")]
         struct ProcessIdState {
             #[serde(default)]
-            pid: i64,
+            pid: u32,
         }
 
         let Some(container) = self.container(response)? else {
@@ -61,8 +61,7 @@ impl InspectTarget {
 
         let state: ProcessIdState = serde_json::from_str(state.get())?;
         // Note that the PID that Docker reports may belong to an earlier run of the container.
-        let pid = u32::try_from(state.pid).unwrap_or_default();
-        Ok(Some((ContainerId::new(container.text("Id")?), pid)))
+        Ok(Some((ContainerId::new(container.text("Id")?), state.pid)))
     }
 
     /// Returns the response with the address filled in, or `None` if it describes no container.

@@ -99,8 +99,10 @@ struct CreatedLink {
 impl Drop for CreatedLink {
     fn drop(&mut self) {
         // Another process may have replaced the file.
-        if fs::read_link(&self.path).is_ok_and(|target| target == self.to) {
-            let _ = fs::remove_file(&self.path);
+        if fs::read_link(&self.path).is_ok_and(|target| target == self.to)
+            && let Err(error) = fs::remove_file(&self.path)
+        {
+            tracing::warn!(%error, path = %self.path.display(), "cannot remove a link to the proxy's socket");
         }
     }
 }

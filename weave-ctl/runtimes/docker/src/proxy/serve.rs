@@ -52,7 +52,7 @@ impl Proxy {
 
         // Removes the socket files; the accept loops close the sockets themselves.
         drop(listening);
-        let _ = stopping.send(());
+        stopping.send_replace(());
         while accepting.join_next().await.is_some() {}
     }
 }
@@ -89,7 +89,9 @@ async fn accept_loop(
 
     drop(listener);
     let all_ended = async { while connections.join_next().await.is_some() {} };
-    let _ = tokio::time::timeout(GRACE, all_ended).await;
+    if tokio::time::timeout(GRACE, all_ended).await.is_err() {
+        tracing::debug!("closing the proxy's remaining connections");
+    }
 }
 
 async fn connection(

@@ -74,7 +74,10 @@ impl SharedStreamState {
         if !self.ended && self.ahead.is_empty() {
             let mut bytes = [0; READ_AHEAD];
             let mut buffer = ReadBuf::new(&mut bytes);
-            // A read error counts as the end.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "a read error counts as the end"
+            )]
             let _ = ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer));
             self.ahead = Bytes::copy_from_slice(buffer.filled());
             self.ended = self.ahead.is_empty();

@@ -279,8 +279,10 @@ impl RunningDockerServices {
     /// Waits until all services have stopped.
     pub async fn stop(self) {
         self.begin_stop();
-        if let Some(proxy) = self.proxy {
-            let _ = proxy.await;
+        if let Some(proxy) = self.proxy
+            && let Err(error) = proxy.await
+        {
+            tracing::warn!(%error, "the Docker API proxy has failed");
         }
 
         if let Some(plugin) = self.plugin {

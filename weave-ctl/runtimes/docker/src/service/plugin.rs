@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use weave_endpoints::Endpoints;
 use weave_http::{Listener, serve};
 use weave_os::unix_socket::{self, SocketAccess};
+use weave_process::problems;
 use weave_sockets::{SocketClaim, SocketKey};
 
 use super::{DOCKER_TIMEOUT, DockerSettings, check_docker, inherited, stopped, until};
@@ -125,11 +126,17 @@ pub(super) fn bind(options: &PluginOptions) -> anyhow::Result<Vec<DriverSocket>>
 
 /// Creates a Unix socket and replaces a stale one.
 pub(super) fn create_socket(path: &Path) -> io::Result<UnixListener> {
-    if UnixStream::connect(path).is_ok() {
-        return Err(io::Error::new(
-            ErrorKind::AddrInUse,
-            "another plugin listens there",
-        ));
+    match UnixStream::connect(path) {
+        Ok(_) => {
+            let why = "another plugin listens there";
+            return Err(io::Error::new(ErrorKind::AddrInUse, why));
+        }
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::NotFound | ErrorKind::ConnectionRefused
+            ) => {}
+        Err(error) => return Err(error),
     }
 
     fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
@@ -161,11 +168,12 @@ pub(super) async fn start(
         networks: Arc::clone(&containers.host.networks),
         changes: Default::default(),
         promised: Default::default(),
+        unreleased: Default::default(),
         latest: Default::default(),
         v2_multicast: options.v2_multicast,
         containers: Some(containers),
     });
-    plugin.catch_up().await;
+    catch_up(&plugin).await;
 
     let mut tasks = JoinSet::new();
     let mut files = Vec::new();
@@ -200,6 +208,9 @@ pub(super) async fn start(
 
     if plugin.can_look_up() {
         spawn_network_checks(&plugin, &mut tasks, stop);
+    } else {
+        // Nothing can restore a damaged list.
+        plugin.networks.mark_complete();
     }
 
     // If the disk is full or broken, the standby process may have refused a container without being
@@ -238,15 +249,19 @@ async fn follow_backlog(plugin: Arc<Plugin<Endpoints>>, mut has_refused: bool) {
 
     loop {
         weave_process::ticks::wait(BACKLOG_INTERVAL).await;
-        plugin.catch_up().await;
-        if has_refused && let Some(docker) = &plugin.docker {
-            has_refused = !restarter.run(docker).await.unwrap_or(false);
-        }
+        catch_up(&plugin).await;
 
-        // Act on a new refusal only in the next round, so that Docker has time to record the
-        // container's failure.
         has_refused |= plugin.backlog.take_refusal().await;
+        if has_refused && let Some(docker) = &plugin.docker {
+            has_refused = !matches!(restarter.run(docker).await, Ok(true));
+        }
     }
+}
+
+async fn catch_up(plugin: &Plugin<Endpoints>) {
+    let outcome = plugin.catch_up().await;
+
+    problems::record_failure("containers on Docker's networks get no address", outcome);
 }
 
 /// Waits for a limited time until Docker has created the network `weave`.
@@ -269,7 +284,12 @@ impl RunningPlugins {
         self.tasks.join_all().await;
 
         // Let containers that are starting finish, because they would fail without this daemon.
-        let _ = timeout(STOP_TIMEOUT, self.lifecycle.wait_for_starts()).await;
+        if timeout(STOP_TIMEOUT, self.lifecycle.wait_for_starts())
+            .await
+            .is_err()
+        {
+            tracing::info!("stopping while containers are still starting");
+        }
     }
 }
 

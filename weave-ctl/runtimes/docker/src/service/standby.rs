@@ -18,7 +18,6 @@ use weave_types::file_names::DOCKER_NETWORKS;
 
 pub use crate::container_dns::end_redirect;
 use crate::inspect::DockerContainer;
-use crate::lookup;
 use crate::network_records::DockerNetworkStore;
 use crate::options::{MESH_SOCKET, SOCKET};
 use crate::placement::SavedPlacement;
@@ -27,12 +26,16 @@ use crate::plugin::driver::{NetworkDriver, Plugin};
 use crate::plugin::server;
 use crate::plugin::standby::StandbyBackend;
 use crate::{DockerError, EngineUrl};
+use crate::{internals, lookup};
 
-/// Returns whether Docker has networks that use weave's drivers. A damaged list counts as true.
+/// Returns whether Docker has networks that use weave's drivers. A damaged or unreadable list
+/// counts as true.
 #[must_use]
 pub fn has_networks(data_dir: &Path) -> bool {
-    let text = std::fs::read(data_dir.join(DOCKER_NETWORKS));
-    text.is_ok_and(|text| text != b"{}")
+    match std::fs::read(data_dir.join(DOCKER_NETWORKS)) {
+        Ok(text) => text != b"{}",
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
+    }
 }
 
 /// Returns Docker's networks of weave's drivers, each as `NAME (ID)` or `ID`; none if the list is
@@ -49,7 +52,10 @@ pub fn bridge_names(data_dir: &Path) -> Vec<String> {
     let mut networks = DockerNetworkStore::load(data_dir.join(DOCKER_NETWORKS)).all();
     networks.retain(|_, known| known.is_bridge());
 
-    networks.keys().map(|id| format!("br-{id:.12}")).collect()
+    networks
+        .into_iter()
+        .map(|(id, known)| known.device.unwrap_or_else(|| format!("br-{id:.12}")))
+        .collect()
 }
 
 /// Returns whether a running container of the engine at `host` was started with a `--dns` that
@@ -95,7 +101,7 @@ async fn inspect_all(
 ) -> Result<Vec<DockerContainer>, DockerError> {
     let mut all = Vec::new();
     // Don't send a request to a stopped engine, because systemd's socket activation would start it.
-    if host.is_missing_socket() || !is_engine_running() {
+    if host.is_missing_socket() || !may_engine_run() {
         return Ok(all);
     }
 
@@ -167,12 +173,9 @@ fn has_nameserver(container: &DockerContainer, is_wanted: impl Fn(Ipv4Addr) -> b
         .any(|server| server.parse::<Ipv4Addr>().is_ok_and(&is_wanted))
 }
 
-fn is_engine_running() -> bool {
-    let mut processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes.any(|process| {
-        let name = std::fs::read(process.path().join("comm"));
-        name.is_ok_and(|name| name.starts_with(b"dockerd"))
-    })
+/// Returns false if no process of the engine exists.
+fn may_engine_run() -> bool {
+    !internals::engine_processes(Path::new("/")).is_ok_and(|processes| processes.is_empty())
 }
 
 /// Returns the key of a driver's socket that has its default name.
@@ -222,6 +225,7 @@ pub async fn serve(
             networks: Arc::new(DockerNetworkStore::load(data_dir.join(DOCKER_NETWORKS))),
             changes: Default::default(),
             promised: Default::default(),
+            unreleased: Default::default(),
             latest: Default::default(),
             v2_multicast: None,
             containers: None,

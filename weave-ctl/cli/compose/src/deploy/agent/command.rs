@@ -179,7 +179,7 @@ fn announce(call: &ForwardedCommand, ledger: &Ledger) {
     let mut line = format!("{}:", call.host);
 
     if let Some(release) = ledger.current().filter(|_| call.verb == "ps") {
-        let created = Timestamp::from_second(release.created).unwrap_or_default();
+        let created = Timestamp::from_second(release.created).unwrap_or(Timestamp::UNIX_EPOCH);
         line += &format!(
             " release {} of {}",
             release.number,
@@ -265,6 +265,10 @@ async fn run_until_input_ends(mut command: Command) -> Outcome {
     let group = child.id().map(|id| Pid::from_raw(id.cast_signed()));
 
     std::thread::spawn(move || {
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "an error ends the input, too"
+        )]
         let _ = io::copy(&mut io::stdin(), &mut io::sink());
         group.map(|group| killpg(group, Signal::SIGTERM))
     });

@@ -276,6 +276,10 @@ impl LiveChanges {
                 .skip(1)
                 .take_while(|parent| !self.entries.contains_key(*parent));
             for parent in parents.filter(|_| !self.entries.is_empty()) {
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "a directory with other files stays"
+                )]
                 let _ = fs::remove_dir(directories.live(parent));
             }
         }
@@ -335,6 +339,10 @@ fn write_entry(path: &Path, entry: &TreeEntry, store: &Store) -> io::Result<()> 
             Access { owner, ..*access }.apply(file.as_file())?;
 
             // Docker creates a directory for a mount whose file was missing.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "if something is in the way, the next call says so"
+            )]
             let _ = fs::remove_dir(path);
             Ok(file.persist(path).map(drop)?)
         }

@@ -74,6 +74,10 @@ pub async fn serve(project: &str, command: Option<&str>, env: &Env) -> Outcome {
             _ => Duration::ZERO,
         };
         let abandoned = async {
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "however the reader ends, no request follows"
+            )]
             let _ = (&mut reader).await;
             tokio::time::sleep(patience).await;
         };

@@ -121,7 +121,9 @@ impl Agent<'_> {
                 .filter(|_| !mount.is_live && !mount.is_file)
             {
                 let path = self.directories.live(&relative);
-                mount.is_live = path.is_dir()
+                mount.is_live = path
+                    .metadata()
+                    .map_or_else(|_| !crate::files::is_missing(&path), |found| found.is_dir())
                     && self.state.manifest.has_extra_files(
                         &path,
                         &relative,

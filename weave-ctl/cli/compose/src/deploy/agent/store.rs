@@ -320,11 +320,12 @@ impl Store {
             .chain(state.build_inputs.values().flatten());
 
         let mut needed = BTreeSet::new();
-        for hash in trees
-            .collect::<BTreeSet<_>>()
-            .into_iter()
-            .filter(|hash| self.blob(hash).exists())
-        {
+        for hash in trees.collect::<BTreeSet<_>>() {
+            let blob = self.blob(hash);
+            if !blob.try_exists().map_err(cannot_change(&blob))? {
+                continue;
+            }
+
             let tree = self.tree(hash)?;
             let files = tree.values().filter_map(TreeEntry::file_hash);
             needed.extend(files.chain([hash]).map(|hash| hash.as_str().to_owned()));

@@ -102,7 +102,11 @@ impl Agent<'_> {
         mut failure: Failure,
         services: &Services,
     ) -> Failure {
-        for container in self.containers_of(services).await.unwrap_or_default() {
+        let Ok(containers) = self.containers_of(services).await else {
+            return failure;
+        };
+
+        for container in containers {
             let has_failed = matches!(
                 container.state,
                 ContainerState::Exited(1..)

@@ -172,7 +172,7 @@ impl RecipeReader<'_> {
         let mut files = vec![("Dockerfile", path.to_owned())];
 
         let own_ignore_file = path.with_added_extension("dockerignore");
-        if own_ignore_file.exists() {
+        if !matches!(own_ignore_file.try_exists(), Ok(false)) {
             ignore_file.clone_from(&own_ignore_file);
             files.push(("Dockerfile.dockerignore", own_ignore_file));
         }

@@ -134,7 +134,9 @@ pub(super) fn origin(directory: &Path) -> Result<Option<Origin>, Failure> {
 
 /// Doesn't ask Git, so that a failure of Git is never taken for the absence of a repository.
 fn is_in_repository(directory: &Path) -> bool {
-    let physical = directory.canonicalize().unwrap_or_default();
+    let Ok(physical) = directory.canonicalize() else {
+        return true;
+    };
 
     physical.ancestors().any(|parent| {
         let git = parent.join(".git");

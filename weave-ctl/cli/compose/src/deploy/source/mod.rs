@@ -421,7 +421,7 @@ impl Source {
             return Ok(origin);
         }
 
-        let machine = nix::unistd::gethostname().unwrap_or_default();
+        let machine = nix::unistd::gethostname().map_err(Failure::error)?;
         Ok(Origin::Directory {
             machine: machine.to_string_lossy().into_owned(),
             path: self.directory().to_owned(),

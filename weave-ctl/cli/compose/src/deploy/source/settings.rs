@@ -9,6 +9,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
+use weave_client::output::note;
 
 use super::{ProjectReader, Source};
 use crate::deploy::share::{entries, in_project, items};
@@ -54,10 +55,16 @@ impl Source {
             );
         }
 
-        let model = model.map(|output| output.text).unwrap_or_default();
-        let document: Value = serde_json::from_str(&model).unwrap_or_default();
+        let model = model.map_or_else(
+            |_| {
+                note("WARNING: Compose cannot list the project's env files, so weave does not check that none is missing.");
+                String::new()
+            },
+            |output| output.text,
+        );
+        let document: Value = serde_json::from_str(&model).unwrap_or(Value::Null);
 
-        let table = table.map(|output| output.text).unwrap_or_default();
+        let table = table.map_or_else(|_| String::new(), |output| output.text);
         let mut names: BTreeSet<&str> = table
             .lines()
             .skip(1)

@@ -80,7 +80,7 @@ impl PluginBackend for RecordingBackend {
     }
 }
 
-fn plugin(backend: RecordingBackend) -> impl Fn() -> Arc<Plugin<RecordingBackend>> + Clone {
+fn plugin<B: PluginBackend>(backend: B) -> impl Fn() -> Arc<Plugin<B>> + Clone {
     let plugin = Arc::new(Plugin {
         backend,
         backlog: Backlog::new("/nonexistent".as_ref(), "/nonexistent".as_ref()),
@@ -89,6 +89,7 @@ fn plugin(backend: RecordingBackend) -> impl Fn() -> Arc<Plugin<RecordingBackend
         networks: Arc::new(DockerNetworkStore::default()),
         changes: Default::default(),
         promised: Default::default(),
+        unreleased: Default::default(),
         latest: Default::default(),
         v2_multicast: None,
         containers: None,
@@ -463,4 +464,70 @@ fn networks_are_described_by_name_and_id() {
     networks.add(&DockerNetworkId::new("f1"), DockerNetworkRecord::default());
 
     assert_eq!(networks.descriptions(), ["shop (0123456789ab)", "f1"]);
+}
+
+#[tokio::test]
+async fn options_of_the_bridge_driver_are_refused() {
+    for (option, expected) in [
+        ("com.docker.network.bridge.host_binding_ipv4", 500),
+        ("com.docker.network.driver.mtu", 500),
+        // Docker 28 adds this one itself.
+        ("com.docker.network.enable_ipv4", 200),
+    ] {
+        let body =
+            json!({"NetworkID": "n", "Options": {"com.docker.network.generic": {option: "1"}}});
+        let (status, text) =
+            send_request(&mesh(), "/NetworkDriver.CreateNetwork", &body.to_string()).await;
+
+        assert_eq!(status, expected, "{option}: {text}");
+    }
+}
+
+/// Address backend that can only confirm the addresses that it has saved before.
+#[derive(Clone)]
+struct FullDisk;
+
+fn no_space() -> PluginRefusal {
+    weave_endpoints::Error::Control(weave_node::RequestError::NotSaved("no space".into())).into()
+}
+
+impl PluginBackend for FullDisk {
+    fn default_subnet(&self) -> Option<Cidr> {
+        None
+    }
+
+    async fn claim(&self, _: Cidr) -> Result<(), PluginRefusal> {
+        Ok(())
+    }
+
+    async fn allocate(&self, _: Cidr, _: BTreeSet<Address>) -> Result<Cidr, PluginRefusal> {
+        Err(no_space())
+    }
+
+    async fn release(&self, _: Address) -> Result<(), PluginRefusal> {
+        Err(no_space())
+    }
+
+    async fn delete_endpoint(&self, _: &EndpointId) -> Result<(), weave_endpoints::Error> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn a_restart_on_a_full_disk_gets_the_address_that_could_not_be_released() {
+    let plugin = plugin(FullDisk)();
+    let [own, other] = ["10.32.0.0/24", "10.33.0.0/24"].map(|subnet| {
+        let subnet = subnet.parse().unwrap();
+        AddressPool::V4(subnet, subnet)
+    });
+    let address = [10, 32, 0, 7].into();
+
+    assert!(plugin.release_address(own, address).await.is_err());
+
+    assert!(plugin.request_address(other, "").await.is_err());
+    assert_eq!(plugin.request_address(own, "").await.unwrap().ip(), address);
+    assert!(
+        plugin.request_address(own, "").await.is_err(),
+        "given twice"
+    );
 }
