@@ -54,6 +54,8 @@ pub fn check<'a>(
             ("inhibit_ipv4", _) if flag == Some(true) => UnsupportedOption::NoGateway(name.into()),
             ("gateway_mode_ipv4" | "gateway_mode_ipv6", mode) => match mode {
                 "" | "nat" => continue,
+                // weave finds the bridge by its IPv4 address.
+                "isolated" if name == "gateway_mode_ipv6" => continue,
                 "isolated" => UnsupportedOption::NoGateway(option),
                 _ => UnsupportedOption::DirectRouting(option),
             },
@@ -91,6 +93,7 @@ mod tests {
             ("gateway_mode_ipv4", "nat", true),
             ("gateway_mode_ipv4", "nat-unprotected", false),
             ("gateway_mode_ipv4", "isolated", false),
+            ("gateway_mode_ipv6", "isolated", true),
             ("gateway_mode_ipv6", "routed", false),
             ("trusted_host_interfaces", "weave", true),
             ("trusted_host_interfaces", "eth0:weave", false),

@@ -203,7 +203,17 @@ impl<B: PluginBackend> Plugin<B> {
         }
 
         let latest = self.latest.lock().remove(&subnet);
-        let PoolAddress { pool, addr } = latest.ok_or(PluginRefusal::NotRunning)?;
+        let Some(PoolAddress { pool, addr }) = latest else {
+            // Docker has asked an earlier daemon for the IPv4 address, or wants none.
+            let with_ipv4 = self
+                .networks
+                .matching(|network| network.subnets.contains(&subnet));
+            return Err(if with_ipv4.is_empty() {
+                PluginRefusal::NoIpv4
+            } else {
+                PluginRefusal::NotRunning
+            });
+        };
 
         let refusal = match self.implied(Cidr { addr, ..subnet }) {
             Ok(implied) if wanted.is_none_or(|wanted| wanted == implied.ip()) => {

@@ -88,6 +88,8 @@ pub(crate) enum PluginRefusal {
         "on a named network, the IPv6 address follows from the IPv4 address: omit --ip6, and choose it with --ip"
     )]
     ChosenIpv6,
+    #[error("every named network has IPv4: create the network again without --ipv4=false")]
+    NoIpv4,
     #[error("a named network has one subnet: give --subnet at most once")]
     SeveralSubnets,
     #[error(

@@ -483,6 +483,23 @@ async fn options_of_the_bridge_driver_are_refused() {
     }
 }
 
+#[tokio::test]
+async fn a_bridge_without_ipv4_is_refused_for_good() {
+    let driver = NetworkDriver::at("weave.sock".as_ref(), false);
+    let router = router(plugin(RecordingBackend::default()), driver);
+    let body = json!({
+        "PoolID": "weaveimplied-10.40.0.0/24",
+        "Options": {"com.docker.network.endpoint.macaddress": "02:00:00:00:00:01"},
+    });
+
+    let (_, text) = send_request(&router, "/IpamDriver.RequestAddress", &body.to_string()).await;
+
+    assert!(
+        text.contains("--ipv4=false") && !text.contains(crate::plugin::UNAVAILABLE_CODE),
+        "{text}"
+    );
+}
+
 /// Address backend that can only confirm the addresses that it has saved before.
 #[derive(Clone)]
 struct FullDisk;
