@@ -68,7 +68,9 @@ fn write_stdout(content: &[u8]) -> io::Result<()> {
 }
 
 fn default_name() -> PathBuf {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let now = SystemTime::UNIX_EPOCH
+        .elapsed()
+        .unwrap_or(std::time::Duration::ZERO);
     format!("weave-bugreport-{}.tar.gz", now.as_secs()).into()
 }
 

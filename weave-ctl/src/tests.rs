@@ -37,6 +37,10 @@ pub async fn control(routes: axum::Router) -> Control {
     let listener = Listener::bind(&address).await.unwrap().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     tokio::spawn(serve(listener, routes, async {
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the test does not depend on the result"
+        )]
         let _ = stopped.await;
     }));
     Control {

@@ -35,6 +35,10 @@ fn main() -> io::Result<()> {
     let level = if is_release { 9 } else { 1 };
     let mut is_complete = true;
     for name in FILES {
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "a missing file is reported through `is_complete`"
+        )]
         let content = fs::read(from.join(name)).unwrap_or_default();
         is_complete &= !content.is_empty();
         fs::write(to.join(name), compress_to_vec(&content, level))?;

@@ -55,6 +55,10 @@ pub(super) async fn canonical(text: &str, view: &ClusterView, env: &Env) -> Stri
         return text.to_owned();
     }
 
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "other hosts may still know the name"
+    )]
     let records = within(LOOKUP_TIMEOUT, container::records(text, env))
         .await
         .unwrap_or_default();
@@ -210,6 +214,10 @@ impl<'a> ClusterNameResolver<'a> {
 
     /// Returns the IDs of this host's containers that a name means; none if the daemon does not
     /// answer promptly.
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "other hosts may still know the name"
+    )]
     pub(crate) async fn local_ids(&mut self, text: &str) -> Vec<String> {
         if self.view.is_none() {
             let client = self.env.client().without_waiting();

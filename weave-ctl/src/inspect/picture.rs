@@ -130,7 +130,7 @@ impl ClusterSnapshot {
         });
 
         json!({
-            "time": std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
+            "time": std::time::UNIX_EPOCH.elapsed().unwrap_or(Duration::ZERO).as_secs(),
             "hosts": hosts.collect::<Vec<_>>(),
             "silent": view.silent,
             "containers": view.containers().collect::<Vec<_>>(),

@@ -14,7 +14,7 @@ pub struct FormatVersions {
 #[must_use]
 pub fn formats() -> FormatVersions {
     FormatVersions {
-        protocol: weave_mesh::handshake::DIALECT.1.parse().unwrap_or_default(),
+        protocol: weave_mesh::handshake::DIALECT.1.parse().unwrap_or(0),
         data: weave_daemon::store::VERSION,
         api: weave_api_types::v1::VERSION,
     }

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use procfs::process::{LimitValue, Process};
-use weave_api_types::{Connection, Report};
+use weave_api_types::{Connection, Dns, Report};
 use weave_client::Failure;
 use weave_client::client::{DaemonClient, RequestError};
 use weave_client::peers::resolve;
@@ -83,10 +83,7 @@ pub(super) async fn collect(env: &Env) -> Observations {
     };
 
     if let Some(dns) = report.as_ref().and_then(|report| report.dns.as_ref()) {
-        facts.dns_conflicts = super::dns_conflicts::find(dns).await;
-        if dns.entries.iter().any(|entry| entry.namespace.is_some()) {
-            facts.volumes = super::volumes::find().await;
-        }
+        add_docker_facts(&mut facts, dns).await;
     }
 
     if no_daemon && root {
@@ -109,6 +106,21 @@ fn checked<T: Default>(
         facts.unchecked.push((what, error.to_string()));
         T::default()
     })
+}
+
+/// Adds the facts about Docker's containers.
+async fn add_docker_facts(facts: &mut HostFacts, dns: &Dns) {
+    let mut found = super::dns_conflicts::find(dns, &mut facts.dns_conflicts).await;
+    if found.is_ok() && dns.entries.iter().any(|entry| entry.namespace.is_some()) {
+        found = super::volumes::find()
+            .await
+            .map(|volumes| facts.volumes = volumes);
+    }
+
+    // Other users usually have no access to Docker.
+    if facts.root {
+        checked(facts, "Docker's containers", found);
+    }
 }
 
 /// Adds the facts about interfaces, containers, the firewall and routes.
@@ -428,7 +440,7 @@ async fn cut_off(record: Record) -> Result<Option<CutOff>, NetError> {
 
 /// Finds the addresses that Docker containers on weave's networks have tried and failed to reach.
 async fn failed_attempts(records: &[Record]) -> Vec<FailedAttempt> {
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    let now = UNIX_EPOCH.elapsed().unwrap_or(Duration::ZERO);
     let mut found = Vec::new();
 
     for record in records

@@ -14,16 +14,14 @@ use weave_doctor::facts::DnsConflicts;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Finds containers that cannot start because WeaveDNS uses their port, and containers that send
-/// their queries to another server instead of WeaveDNS. Returns partial results if Docker is slow or
-/// fails.
-pub(super) async fn find(dns: &Dns) -> DnsConflicts {
-    let mut found = DnsConflicts::default();
+/// their queries to another server instead of WeaveDNS. What was found before a failure stays
+/// in `found`.
+pub(super) async fn find(dns: &Dns, found: &mut DnsConflicts) -> Result<(), String> {
     if dns.taken.is_empty() && dns.sockets.iter().all(|socket| socket.port() != PORT) {
-        return found;
+        return Ok(());
     }
 
-    let _incomplete = tokio::time::timeout(TIMEOUT, search(dns, &mut found)).await;
-    found
+    crate::docker::ask(TIMEOUT, search(dns, found)).await
 }
 
 async fn search(dns: &Dns, found: &mut DnsConflicts) -> Result<(), DockerError> {

@@ -11,6 +11,7 @@ pub mod bugreport;
 pub mod build;
 mod collect;
 mod dns_conflicts;
+mod docker;
 pub mod fix;
 mod listeners;
 mod volumes;

@@ -11,16 +11,13 @@ use weave_doctor::facts::ServiceVolume;
 /// Time limit for Docker's answer.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns a volume for each running container of Compose that can write to one; nothing if Docker
-/// does not answer.
-pub(super) async fn find() -> Vec<ServiceVolume> {
+/// Returns a volume for each running container of Compose that can write to one.
+pub(super) async fn find() -> Result<Vec<ServiceVolume>, String> {
     let engine = EngineUrl::from_environment();
     let listed = containers::list(&engine, Selection::Running);
 
-    match tokio::time::timeout(TIMEOUT, listed).await {
-        Ok(Ok(containers)) => containers.iter().filter_map(volume_of).collect(),
-        _ => Vec::new(),
-    }
+    let containers = crate::docker::ask(TIMEOUT, listed).await?;
+    Ok(containers.iter().filter_map(volume_of).collect())
 }
 
 fn volume_of(container: &ContainerSummary) -> Option<ServiceVolume> {

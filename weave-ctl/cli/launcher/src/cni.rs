@@ -62,7 +62,18 @@ fn install_program(bin_dir: &Path) -> io::Result<()> {
 /// Replaces Weave Net's plugin if it is installed, because it supports neither labels nor named
 /// networks.
 pub(crate) fn upgrade(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
-    let target = fs::read_link(bin_dir.join(PLUGINS[0])).unwrap_or_default();
+    let target = match fs::read_link(bin_dir.join(PLUGINS[0])) {
+        // Weave Net's plugin is a link, and weave's is not.
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::InvalidInput
+            ) =>
+        {
+            return Ok(());
+        }
+        target => target?,
+    };
     if !target.to_string_lossy().contains(OLD_PROGRAM) {
         return Ok(());
     }

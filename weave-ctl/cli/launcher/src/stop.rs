@@ -515,6 +515,10 @@ mod tests {
             std::io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut line).unwrap();
 
             let stopped = end_daemon(dir.path(), Signal::SIGTERM, Duration::from_millis(200)).await;
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the test does not depend on the result"
+            )]
             let _ = child.kill();
             child.wait().unwrap();
 

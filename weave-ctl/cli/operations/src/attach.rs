@@ -118,7 +118,7 @@ async fn warn_of_exit(wanted: &[WantedAddress], ns: &Netns, env: &Env) {
         })
         .collect();
     let has_default = async { routes::has_default(&Netlink::open(ns).await?).await };
-    if names.is_empty() || !has_default.await.unwrap_or_default() {
+    if names.is_empty() || !has_default.await.unwrap_or(false) {
         return;
     }
 

@@ -180,10 +180,10 @@ pub(super) async fn find(
     Ok(guess.and_then(|found| ResolvedContainer::of_docker(found, text)))
 }
 
-/// Returns the records of a running container; none if it does not run, or without a daemon.
+/// Returns the records of a running container; none if it does not run.
 ///
 /// # Errors
-/// If the name is ambiguous, or the container's namespace can't be read.
+/// If the name is ambiguous, the container's namespace can't be read, or the daemon doesn't answer.
 pub async fn records(text: &str, env: &Env) -> Result<Vec<Record>, Failure> {
     match find(text, env).await? {
         Ok(running)
@@ -192,8 +192,7 @@ pub async fn records(text: &str, env: &Env) -> Result<Vec<Record>, Failure> {
                 .as_ref()
                 .is_none_or(|docker| is_meant(docker, text)) =>
         {
-            let records = records_of(&env.client(), &running.target().await?).await;
-            Ok(records.unwrap_or_default())
+            records_of(&env.client(), &running.target().await?).await
         }
         _ => Ok(Vec::new()),
     }

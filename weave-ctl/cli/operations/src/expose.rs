@@ -198,8 +198,10 @@ pub async fn hide(wanted: Vec<WantedAddress>, env: &Env) -> Result<Vec<IpNetwork
         note("WARNING: this host has no address there: see 'weave status'.");
     }
 
-    let before = before.unwrap_or_default();
-    let left = client.report().await.unwrap_or_default().host_addresses;
+    let (Some(before), Ok(after)) = (before, client.report().await) else {
+        return Ok(addrs);
+    };
+    let left = after.host_addresses;
     for removed in before
         .host_addresses
         .iter()

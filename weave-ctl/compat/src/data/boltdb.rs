@@ -473,12 +473,14 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn damaged_files_cause_no_panic(changes in prop::collection::vec((0..24_576usize, any::<u8>()), 1..20), end in 0..FILE.len()) {
-            let mut bytes = FILE.to_vec();
-            for (at, byte) in changes { bytes[at] = byte; }
-            let _ = bucket(&bytes, b"top");
-            let _ = bucket(&bytes[..end], b"top");
+            #[test]
+            fn damaged_files_cause_no_panic(changes in prop::collection::vec((0..24_576usize, any::<u8>()), 1..20), end in 0..FILE.len()) {
+                let mut bytes = FILE.to_vec();
+                for (at, byte) in changes { bytes[at] = byte; }
+    #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
+                let _ = bucket(&bytes, b"top");
+    #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
+                let _ = bucket(&bytes[..end], b"top");
+            }
         }
-    }
 }

@@ -162,6 +162,19 @@ fn a_written_file_has_the_same_content() {
 }
 
 #[test]
+fn an_unreadable_file_is_not_a_missing_one() {
+    let dir = tempfile::tempdir().unwrap();
+    assert_eq!(fingerprint(dir.path()).unwrap(), "none");
+    assert!(!placeholder::is_weave_net_running(dir.path()).unwrap());
+
+    let link = dir.path().join(KUBERNETES_FILE);
+    std::os::unix::fs::symlink(&link, &link).unwrap();
+    assert!(fingerprint(dir.path()).is_err());
+    assert!(placeholder::is_installed(dir.path()).is_err());
+    assert!(placeholder::is_weave_net_running(dir.path()).is_err());
+}
+
+#[test]
 fn the_placeholder_is_no_state_for_weave_or_weave_net() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(KUBERNETES_FILE);

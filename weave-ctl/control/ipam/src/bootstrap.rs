@@ -43,7 +43,7 @@ const ROUNDS_PER_SECOND: u64 = 1 << 20;
 /// Returns the highest round accepted at the current time.
 fn last_round(out: &dyn ChannelContext) -> u64 {
     u64::try_from(out.unix_now())
-        .unwrap_or_default()
+        .unwrap_or(0)
         .max(1)
         .saturating_mul(ROUNDS_PER_SECOND)
 }

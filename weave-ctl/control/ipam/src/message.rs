@@ -565,13 +565,14 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn damaged_messages_never_panic(which in 0..5usize, at in any::<prop::sample::Index>(), byte in any::<u8>()) {
-            let (name, _) = states().remove(which);
-            let mut bytes = vector(name);
-            let at = at.index(bytes.len());
-            bytes[at] = byte;
-            let _ = IpamStateMessage::decode(&bytes);
+            #[test]
+            fn damaged_messages_never_panic(which in 0..5usize, at in any::<prop::sample::Index>(), byte in any::<u8>()) {
+                let (name, _) = states().remove(which);
+                let mut bytes = vector(name);
+                let at = at.index(bytes.len());
+                bytes[at] = byte;
+    #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
+                let _ = IpamStateMessage::decode(&bytes);
+            }
         }
-    }
 }

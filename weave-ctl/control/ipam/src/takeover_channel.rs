@@ -52,7 +52,7 @@ impl TakeoverMessage {
     /// Encodes the message, with a line feed at the end.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut line = serde_json::to_vec(self).unwrap_or_default();
+        let mut line = weave_types::to_json(self).into_bytes();
         line.push(b'\n');
         line
     }

@@ -193,7 +193,7 @@ fn encode(entries: &[AddressRingEntry], nicknames: &BTreeMap<PeerName, String>) 
     out.uint(entries.len() as u64);
     for entry in entries {
         out.0.extend(entry.token.to_be_bytes());
-        out.uint(owners.binary_search(&entry.peer).unwrap_or_default() as u64);
+        out.uint(owners.binary_search(&entry.peer).unwrap_or(0) as u64);
         out.uint(entry.version.into());
         out.uint(entry.free.into());
     }
@@ -312,55 +312,56 @@ mod tests {
     }
 
     proptest! {
-    /// Merging only the missing entries gives the same ring as merging all entries, even if the
-    /// requester's ring changes before the reply arrives.
-            #[test]
-            fn what_is_lacking_gives_the_same_ring_as_everything(seed: u64, steps in 0..60, later in 0..8, used: bool) {
-                let mut rng = SmallRng::seed_from_u64(seed);
-                let mut rings = rings();
-                for _ in 0..steps {
-                    step(&mut rings, &mut rng);
+        /// Merging only the missing entries gives the same ring as merging all entries, even if the
+        /// requester's ring changes before the reply arrives.
+                #[test]
+                fn what_is_lacking_gives_the_same_ring_as_everything(seed: u64, steps in 0..60, later in 0..8, used: bool) {
+                    let mut rng = SmallRng::seed_from_u64(seed);
+                    let mut rings = rings();
+                    for _ in 0..steps {
+                        step(&mut rings, &mut rng);
+                    }
+
+                    let requester = rng.random_range(0..PEERS);
+                    let responder = rng.random_range(0..PEERS);
+                    let entries = rings[requester].entries.iter();
+                    let has = entries.map(|e| (e.token.into(), record_version(e))).collect::<Versions>();
+                    let reply = delta(&rings[responder], &has);
+                    let everything = rings[responder].clone();
+
+                    for _ in 0..later {
+                        step(&mut rings, &mut rng);
+                    }
+
+                    let mut by_all = rings[requester].clone();
+                    let mut by_delta = rings[requester].clone();
+                    let in_use = |range: Range| used && range.contains(1100);
+                    prop_assert_eq!(by_delta.merge(&reply, in_use), by_all.merge(&everything, in_use));
+                    prop_assert_eq!(by_delta, by_all);
                 }
 
-                let requester = rng.random_range(0..PEERS);
-                let responder = rng.random_range(0..PEERS);
-                let entries = rings[requester].entries.iter();
-                let has = entries.map(|e| (e.token.into(), record_version(e))).collect::<Versions>();
-                let reply = delta(&rings[responder], &has);
-                let everything = rings[responder].clone();
+                #[test]
+                fn any_bytes(seed: u64, at in any::<prop::sample::Index>(), byte: u8) {
+                    let mut rng = SmallRng::seed_from_u64(seed);
+                    let mut rings = rings();
+                    for _ in 0..20 {
+                        step(&mut rings, &mut rng);
+                    }
 
-                for _ in 0..later {
-                    step(&mut rings, &mut rng);
+                    let entries = rings[0].entries.clone();
+                    let mut nicknames = BTreeMap::from([(peer(0), "one".to_owned())]);
+                    let mut bytes = encode(&entries, &nicknames);
+                    // Encoding keeps only the nicknames of owners.
+                    nicknames.retain(|name, _| entries.iter().any(|entry| entry.peer == *name));
+                    prop_assert_eq!(decode(&bytes).unwrap(), (entries, nicknames));
+
+                    let at = at.index(bytes.len());
+                    bytes[at] = byte;
+    #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
+                    let _ = decode(&bytes);
+                    prop_assert!(decode(&bytes[..at]).is_err());
                 }
-
-                let mut by_all = rings[requester].clone();
-                let mut by_delta = rings[requester].clone();
-                let in_use = |range: Range| used && range.contains(1100);
-                prop_assert_eq!(by_delta.merge(&reply, in_use), by_all.merge(&everything, in_use));
-                prop_assert_eq!(by_delta, by_all);
             }
-
-            #[test]
-            fn any_bytes(seed: u64, at in any::<prop::sample::Index>(), byte: u8) {
-                let mut rng = SmallRng::seed_from_u64(seed);
-                let mut rings = rings();
-                for _ in 0..20 {
-                    step(&mut rings, &mut rng);
-                }
-
-                let entries = rings[0].entries.clone();
-                let mut nicknames = BTreeMap::from([(peer(0), "one".to_owned())]);
-                let mut bytes = encode(&entries, &nicknames);
-                // Encoding keeps only the nicknames of owners.
-                nicknames.retain(|name, _| entries.iter().any(|entry| entry.peer == *name));
-                prop_assert_eq!(decode(&bytes).unwrap(), (entries, nicknames));
-
-                let at = at.index(bytes.len());
-                bytes[at] = byte;
-                let _ = decode(&bytes);
-                prop_assert!(decode(&bytes[..at]).is_err());
-            }
-        }
 
     /// Checks the encoding against the test vectors in control.md A.1.
     #[test]

@@ -92,7 +92,7 @@ impl MeshConnection {
             remote_addr: targets::canonical(handshake.remote),
             remote_uid: features.uid,
             claim: PeerNameClaim::from_features(features),
-            since: u64::try_from(call.unix_now).unwrap_or_default(),
+            since: u64::try_from(call.unix_now).unwrap_or(0),
             last_received: call.now,
             contested_at: None,
             replaced_uid,
@@ -536,7 +536,7 @@ impl Mesh {
         connection.established = true;
         // Count this host as a cluster member only once a connection is established. Until then,
         // the neighbour may still refuse it.
-        let unix = u64::try_from(call.unix_now).unwrap_or_default();
+        let unix = u64::try_from(call.unix_now).unwrap_or(0);
         self.lifecycle.member_since.get_or_insert(unix);
 
         let remote = connection.remote;

@@ -137,8 +137,11 @@ pub fn reconcile_packets() -> Vec<Vec<u8>> {
 pub fn channel(channel: &mut dyn Channel, data: &[u8]) {
     let out = &mut FuzzingContext;
     let from = PeerName::MIN;
+    #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
     let _ = channel.on_gossip(out, data);
+    #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
     let _ = channel.on_broadcast(out, from, data);
+    #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
     let _ = channel.on_unicast(out, from, data);
 
     if let Some(records) = channel.reconcile() {

@@ -571,20 +571,21 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn features_round_trip(name in 1..1_u64 << 48, nickname in "[^\\pC\\p{Zl}\\p{Zp}]{0,20}", uid: u64, conn_id: u64,
-                              short_id in prop::option::of(0..4096_u64), trusted: bool,
-                              overlays in prop::option::of(prop::collection::vec("[a-z]{1,9}", 0..4)),
-                              extra in prop::collection::btree_map("[A-Z]{9}", "[^\\pC\\p{Zl}\\p{Zp}]{0,9}", 0..9)) {
-            let name = PeerName::from_u64(name).unwrap();
-            let short_id = short_id.and_then(ShortId::new);
-            let ours = PeerFeatures { name, nickname, uid, conn_id, short_id, trusted, overlays, extra };
-            prop_assert_eq!(PeerFeatures::decode(&ours.encode()).unwrap(), ours);
-        }
+            #[test]
+            fn features_round_trip(name in 1..1_u64 << 48, nickname in "[^\\pC\\p{Zl}\\p{Zp}]{0,20}", uid: u64, conn_id: u64,
+                                  short_id in prop::option::of(0..4096_u64), trusted: bool,
+                                  overlays in prop::option::of(prop::collection::vec("[a-z]{1,9}", 0..4)),
+                                  extra in prop::collection::btree_map("[A-Z]{9}", "[^\\pC\\p{Zl}\\p{Zp}]{0,9}", 0..9)) {
+                let name = PeerName::from_u64(name).unwrap();
+                let short_id = short_id.and_then(ShortId::new);
+                let ours = PeerFeatures { name, nickname, uid, conn_id, short_id, trusted, overlays, extra };
+                prop_assert_eq!(PeerFeatures::decode(&ours.encode()).unwrap(), ours);
+            }
 
-        #[test]
-        fn random_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = PeerFeatures::decode(&bytes);
+            #[test]
+            fn random_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
+                let _ = PeerFeatures::decode(&bytes);
+            }
         }
-    }
 }

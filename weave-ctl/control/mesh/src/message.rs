@@ -376,26 +376,27 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn messages_round_trip(channel in "[^\\pC\\p{Zl}\\p{Zp}]{0,20}", source in 1..1_u64 << 48, to in 1..1_u64 << 48,
-                              payload in prop::collection::vec(any::<u8>(), 0..300), index: u8, tag: u8) {
-            let data = payload.clone();
-            let envelope = GossipEnvelope { channel, source: name(source), payload };
-            for message in [
-                MeshMessage::Gossip(envelope.clone()),
-                MeshMessage::Broadcast(envelope.clone()),
-                MeshMessage::OverlayControl { index, tag, data },
-            ] {
-                prop_assert_eq!(MeshMessage::decode(&message.encode()).unwrap(), Some(message));
+            #[test]
+            fn messages_round_trip(channel in "[^\\pC\\p{Zl}\\p{Zp}]{0,20}", source in 1..1_u64 << 48, to in 1..1_u64 << 48,
+                                  payload in prop::collection::vec(any::<u8>(), 0..300), index: u8, tag: u8) {
+                let data = payload.clone();
+                let envelope = GossipEnvelope { channel, source: name(source), payload };
+                for message in [
+                    MeshMessage::Gossip(envelope.clone()),
+                    MeshMessage::Broadcast(envelope.clone()),
+                    MeshMessage::OverlayControl { index, tag, data },
+                ] {
+                    prop_assert_eq!(MeshMessage::decode(&message.encode()).unwrap(), Some(message));
+                }
+                let body = MeshMessage::Unicast { to: name(to), envelope: envelope.clone(), raw: None }.encode();
+                let back = MeshMessage::Unicast { to: name(to), envelope, raw: Some(body.clone()) };
+                prop_assert_eq!(MeshMessage::decode(&body).unwrap(), Some(back));
             }
-            let body = MeshMessage::Unicast { to: name(to), envelope: envelope.clone(), raw: None }.encode();
-            let back = MeshMessage::Unicast { to: name(to), envelope, raw: Some(body.clone()) };
-            prop_assert_eq!(MeshMessage::decode(&body).unwrap(), Some(back));
-        }
 
-        #[test]
-        fn random_bodies_never_panic(tag in 0..20_u8, bytes in prop::collection::vec(any::<u8>(), 0..100)) {
-            let _ = MeshMessage::decode(&tagged(tag, &bytes));
+            #[test]
+            fn random_bodies_never_panic(tag in 0..20_u8, bytes in prop::collection::vec(any::<u8>(), 0..100)) {
+    #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
+                let _ = MeshMessage::decode(&tagged(tag, &bytes));
+            }
         }
-    }
 }

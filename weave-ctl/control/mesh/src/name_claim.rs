@@ -326,23 +326,24 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn exactly_one_yields(first in claims(), other in claims()) {
-            prop_assume!(first != other);
-            prop_assert_ne!(first.yields_to(Some(&other)), other.yields_to(Some(&first)));
-        }
+            #[test]
+            fn exactly_one_yields(first in claims(), other in claims()) {
+                prop_assume!(first != other);
+                prop_assert_ne!(first.yields_to(Some(&other)), other.yields_to(Some(&first)));
+            }
 
-        #[test]
-        fn holders_round_trip(name in 1..1_u64 << 48, nickname in "[^\\pC\\p{Zl}\\p{Zp}]{0,20}", claim in claims(), yields: bool, alive: bool,
-                             address in prop::option::of(any::<([u8; 4], u16)>())) {
-            let name = PeerName::from_u64(name).unwrap();
-            let holder = NameClaimant { name, nickname, address: address.map(SocketAddr::from), claim, yields, alive };
-            prop_assert_eq!(NameClaimant::decode(&holder.encode()).unwrap(), Some(holder));
-        }
+            #[test]
+            fn holders_round_trip(name in 1..1_u64 << 48, nickname in "[^\\pC\\p{Zl}\\p{Zp}]{0,20}", claim in claims(), yields: bool, alive: bool,
+                                 address in prop::option::of(any::<([u8; 4], u16)>())) {
+                let name = PeerName::from_u64(name).unwrap();
+                let holder = NameClaimant { name, nickname, address: address.map(SocketAddr::from), claim, yields, alive };
+                prop_assert_eq!(NameClaimant::decode(&holder.encode()).unwrap(), Some(holder));
+            }
 
-        #[test]
-        fn random_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = NameClaimant::decode(&bytes);
+            #[test]
+            fn random_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
+                let _ = NameClaimant::decode(&bytes);
+            }
         }
-    }
 }

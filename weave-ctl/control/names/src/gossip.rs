@@ -226,7 +226,7 @@ impl Names {
             } else {
                 decoded.timestamp.saturating_sub(state.tombstone)
             };
-            let age = Duration::from_secs(u64::try_from(age).unwrap_or_default());
+            let age = Duration::from_secs(u64::try_from(age).unwrap_or(0));
             self.merge_entry(
                 out,
                 ReceivedDnsEntry {

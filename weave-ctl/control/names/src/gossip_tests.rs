@@ -252,8 +252,11 @@ proptest! {
         let mut bytes = vector("dns-two");
         let index = at.index(bytes.len());
         bytes[index] = byte;
+#[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
         let _ = names.on_gossip(&mut out, &bytes);
+#[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
         let _ = names.on_gossip(&mut out, &bytes[..cut.index(bytes.len())]);
+#[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
         let _ = names.on_broadcast(&mut out, peer(1), &bytes);
 
         let mut wanted = names.versions();

@@ -121,7 +121,11 @@ impl NetworkRecords {
         if to == self.name {
             self.messages.push((to, message));
         } else {
-            let _ = out.unicast(to, serde_json::to_vec(&message).unwrap_or_default());
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "without an answer, the host asks again"
+            )]
+            let _ = out.unicast(to, weave_types::to_json(&message).into_bytes());
         }
     }
 

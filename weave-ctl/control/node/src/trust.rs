@@ -468,7 +468,7 @@ impl RecordSet for HostTrust {
     }
 
     fn receive(&mut self, _: &mut dyn ChannelContext, payload: &[u8]) -> (Keys, Keys) {
-        let lines = str::from_utf8(payload).unwrap_or_default().lines();
+        let lines = str::from_utf8(payload).unwrap_or("").lines();
         let next = match self.credentials() {
             Some(ours) => ours.roster.with(lines),
             None => Roster::decode(lines),

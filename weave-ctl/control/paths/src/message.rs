@@ -36,7 +36,7 @@ pub enum PathMessage {
 
 impl PathMessage {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).unwrap_or_default()
+        weave_types::to_json(self).into_bytes()
     }
 
     pub(crate) fn decode(data: &[u8]) -> Option<Self> {

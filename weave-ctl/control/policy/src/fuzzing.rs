@@ -72,6 +72,7 @@ pub fn documents(data: &[u8]) {
 
     let world = world.finish();
     PolicyCompiler::default().compile(&world);
+    #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
     let _ = (
         netfilter::chains(&world, "weave"),
         explain::show(&world, "web"),
@@ -91,6 +92,7 @@ pub fn records(data: &[u8]) {
 #[must_use]
 pub fn sample_records() -> Vec<u8> {
     let mut records = no_records();
+    #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
     let _ = yaml::parse("file", DOCUMENTS).and_then(|documents| records.apply(1, documents));
     let mut channel = PolicyChannel::new(records);
     channel.records(&mut channel.versions(), usize::MAX)

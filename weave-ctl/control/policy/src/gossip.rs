@@ -77,7 +77,7 @@ impl PolicyUnicast {
             clippy::let_underscore_must_use,
             reason = "the sender does not wait for hosts that are unreachable"
         )]
-        let _ = out.unicast(to, serde_json::to_vec(self).unwrap_or_default());
+        let _ = out.unicast(to, weave_types::to_json(self).into_bytes());
     }
 }
 

@@ -121,6 +121,7 @@ proptest! {
         records.apply(1, vec![policy("egress: [{to: [{ipBlock: {cidr: 10.0.0.0/8}}], ports: [{port: 1, endPort: 9}]}]")]).unwrap();
         for mut text in [sources(&records)[0].to_string(), records.take_changes().remove(0).1.unwrap()] {
             text.replace_range(at % text.len()..=at % text.len(), &new);
+#[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
             let _ = (yaml::parse("f", &text), CheckedRecord::decode(&text, 0));
         }
     }
@@ -324,6 +325,15 @@ fn verdict(cluster: &ClusterObjects, from: &str, to: &str, port: &str) -> Connec
         |_| unreachable!(),
     );
     reply.unwrap()
+}
+
+#[test]
+fn saved_objects_apply_only_if_all_can_be_read() {
+    let saved = cluster_with(&[to_db()]).take_changes();
+    let objects = || saved.iter().flat_map(|(_, value)| value);
+
+    assert!(ClusterObjects::restore(objects()).is_known());
+    assert!(!ClusterObjects::restore(objects().chain([&"damaged".into()])).is_known());
 }
 
 #[test]

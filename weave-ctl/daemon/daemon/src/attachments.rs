@@ -57,7 +57,7 @@ async fn list(
         ids_matching(docker.as_ref(), &wanted, "health", "unhealthy")
     );
 
-    let mut records = records.unwrap_or_default();
+    let mut records = records.unwrap_or_else(|_| { tracing::warn!("the answer to a cluster query lacks this host's containers, which were not listed in time"); Vec::new() });
     // Add Docker's stopped containers as records without a port. They go last, so that a container
     // that already has a record is listed only once.
     records.extend(stopped.into_iter().map(|container| Record {

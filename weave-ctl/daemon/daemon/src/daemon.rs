@@ -39,7 +39,7 @@ pub(crate) enum ExitReason {
 pub(crate) fn time_since(started: Instant) -> Time {
     let unix = SystemTime::now()
         .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
+        .unwrap_or(Duration::ZERO);
     Time {
         now: started.elapsed(),
         // The fallback is never used, because Linux has had this clock since 2.6.39.

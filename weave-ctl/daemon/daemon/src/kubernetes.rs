@@ -77,6 +77,10 @@ pub(super) async fn run(parts: KubeTaskContext) {
     };
 
     let membership = async {
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "the sender goes only when the daemon stops"
+        )]
         let addresses = async { ready.await.unwrap_or_default() };
         let port = host.config().options.port;
         let RingIsLost = agent::run(api.clone(), &settings, node.clone(), port, addresses).await;

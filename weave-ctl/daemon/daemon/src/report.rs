@@ -90,7 +90,7 @@ impl Reporter {
         process.uptime_seconds = self.started.elapsed().as_secs();
         process.data_dir = self.options.paths.data_dir.display().to_string();
         process.open_files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64;
-        process.open_files_limit = getrlimit(Resource::RLIMIT_NOFILE).unwrap_or_default().0;
+        process.open_files_limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
 
         process.problems.extend(
             absent_addresses(&self.options)

@@ -166,6 +166,10 @@ fn drop_ended_containers(
     };
     let mut outdated: BTreeSet<_> = ports.iter().flat_map(addresses_of).collect();
     for (key, value) in &old.attached {
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "a damaged record matches no interface, so none is taken for current"
+        )]
         let record = Record::deserialize(value).unwrap_or_default();
         let addresses: Vec<_> = record.networks().iter().map(IpNetwork::ip).collect();
         let present = ports.iter().find(|port| record.has(port)).map(addresses_of);

@@ -175,3 +175,23 @@ fn write(path: &Path, password: &Password) -> io::Result<()> {
     let line = Password::new([password.as_bytes(), b"\n"].concat());
     replace_private(path, line.as_bytes())
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn an_unreadable_previous_password_is_not_forgotten() {
+        let dir = tempfile::tempdir().unwrap();
+        let saved = SavedPassword {
+            directories: vec![dir.path().to_owned()],
+        };
+        assert!(saved.load().unwrap().is_none());
+
+        let current = Password::new(b"current".to_vec());
+        write(&dir.path().join(PASSWORD), &current).unwrap();
+        fs::create_dir(dir.path().join(PREVIOUS_PASSWORD)).unwrap();
+        assert!(saved.starting_with(current).is_err());
+    }
+}

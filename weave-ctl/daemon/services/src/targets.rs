@@ -148,6 +148,10 @@ impl TargetResolver {
         let mut due = Instant::now();
         loop {
             let found = self.lookup_in_weave_dns(kind, &target.host).await;
+            #[allow(
+                clippy::disallowed_methods,
+                reason = "an ambiguous name has no usable answers"
+            )]
             let answers = found.clone().unwrap_or_default();
             if let Err(ambiguous) = found {
                 publish(Err(ambiguous.to_string()));
@@ -227,6 +231,10 @@ impl TargetResolver {
             && strip_domain(host, domain).is_none()
             && self.has_host_keys()
         {
+            #[allow(
+                clippy::disallowed_methods,
+                reason = "an ambiguous name has no usable answers"
+            )]
             let mut own = found.unwrap_or_default();
             own.retain(|answer| answer.local);
             return Ok(own);

@@ -77,7 +77,7 @@ impl DatagramBatch {
         // The clocks are read in this order so that a delay between the two reads makes datagrams
         // seem older, not newer.
         let now = Instant::now();
-        let unix_now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let unix_now = UNIX_EPOCH.elapsed().unwrap_or(Duration::ZERO);
 
         for (index, datagram) in datagrams.enumerate() {
             let mut server = None;

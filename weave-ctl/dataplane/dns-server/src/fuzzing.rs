@@ -104,6 +104,7 @@ pub fn names(data: &[u8]) {
 #[must_use]
 pub fn records() -> Vec<u8> {
     let mut names = Names::new(PeerName::MIN, DOMAIN);
+    #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
     let _ = names.register(&mut FuzzingContext, "c1", [10, 32, 0, 1].into(), NAME);
     names.records(&mut names.versions(), usize::MAX)
 }

@@ -185,6 +185,10 @@ impl UpstreamServer {
                     .lock()
                     .push(format!("tcp {}", first_label(&query)));
                 for answer in reply(query, true) {
+                    #[expect(
+                        clippy::let_underscore_must_use,
+                        reason = "the test does not depend on the result"
+                    )]
                     let _ = stream.write_all(&frame(&answer));
                 }
             }
@@ -205,7 +209,15 @@ impl UpstreamServer {
 
 impl Drop for UpstreamServer {
     fn drop(&mut self) {
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the test does not depend on the result"
+        )]
         let _ = socket2::SockRef::from(&self.udp).shutdown(Shutdown::Both);
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the test does not depend on the result"
+        )]
         let _ = socket2::SockRef::from(&self.tcp).shutdown(Shutdown::Both);
     }
 }

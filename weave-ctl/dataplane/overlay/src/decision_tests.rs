@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use aya::programs::{SchedClassifier, TestRun, TestRunOptions};
 use weave_common::{Config, FloodHops, MacEntry, MacKey, NextHop, VxlanSender, ipv4_mapped};
 use weave_netlink::Mac;
+use weave_os::file::IfFound as _;
 use weave_paths::SessionId;
 use weave_testkit::{in_new_netns, run};
 use weave_types::name::PeerName;
@@ -315,7 +316,9 @@ fn name(peer: u8) -> PeerName {
 
 /// Starts sleeve for a host without BPF, in the network namespace of this thread.
 fn start_sleeve() -> engine::SleeveEngine {
-    std::fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1").ok();
+    std::fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1")
+        .if_found()
+        .unwrap();
     run("ip", "link set lo up");
 
     let own_name = name(OWN);

@@ -107,6 +107,10 @@ struct PinDir(PathBuf);
 
 impl Drop for PinDir {
     fn drop(&mut self) {
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the test does not depend on the result"
+        )]
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }

@@ -330,6 +330,10 @@ async fn an_announced_length_allocates_no_memory() {
     a.writer.write(&[0; 1000]).await.unwrap();
 
     while b.reader.buffer.len() < 1004 {
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the test does not depend on the result"
+        )]
         let _ = tokio::time::timeout(Duration::from_millis(1), b.reader.next()).await;
     }
     assert!(b.reader.buffer.capacity() < 64 * 1024);

@@ -10,6 +10,7 @@ use netlink_packet_core::NLM_F_DUMP;
 use netlink_sys::Socket;
 use weave_netlink::raw_netlink::{self, find};
 use weave_netlink::{Netns, nfnetlink};
+use weave_os::file::IfFound as _;
 
 use crate::mesh_ports::TABLE;
 
@@ -74,8 +75,18 @@ pub(super) fn without_sets(listing: &str) -> String {
 /// Returns the address and the incoming interface of each recent sender; none if the sets cannot be
 /// read.
 pub async fn senders(ns: &Netns) -> Vec<(IpAddr, String)> {
-    let found = ns.run(|| SETS.map(|set| read(set.name).unwrap_or_default()).concat());
-    found.await.unwrap_or_default()
+    let found = ns.try_run("list the refused senders", || {
+        let mut all = Vec::new();
+        for set in SETS {
+            all.extend(read(set.name).if_found()?.into_iter().flatten());
+        }
+        Ok(all)
+    });
+
+    found.await.unwrap_or_else(|error| {
+        tracing::debug!(%error, "the report lacks the refused senders");
+        Vec::new()
+    })
 }
 
 fn read(set: &str) -> io::Result<Vec<(IpAddr, String)>> {

@@ -29,6 +29,10 @@ pub fn is_in_use() -> bool {
 
 /// Returns whether a file has a line that begins with `key`, and contains the word `value`.
 fn has_setting(file: &str, key: &str, value: &str) -> bool {
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "the resolver cannot read the file either"
+    )]
     let text = fs::read_to_string(file).unwrap_or_default();
 
     text.lines().any(|line| {

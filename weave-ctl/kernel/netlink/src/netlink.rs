@@ -254,7 +254,7 @@ impl Netlink {
     /// # Errors
     /// If the netlink request fails.
     pub async fn nsid_of(&self, other: &Netns) -> Result<Option<i32>, NetError> {
-        let fd = u32::try_from(other.as_fd().as_raw_fd()).unwrap_or_default();
+        let fd = u32::try_from(other.as_fd().as_raw_fd()).unwrap_or(0);
         let mut message = NsIdMessage::default();
         message.attributes.push(NsIdAttribute::Fd(fd));
 

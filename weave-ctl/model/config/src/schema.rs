@@ -110,6 +110,10 @@ pub(crate) fn values(matches: &ArgMatches) -> Map<String, Value> {
 }
 
 /// Returns the default of every option, by key.
+#[allow(
+    clippy::disallowed_methods,
+    reason = "parsing no arguments cannot fail"
+)]
 pub(crate) fn defaults() -> &'static Map<String, Value> {
     static DEFAULTS: LazyLock<Map<String, Value>> = LazyLock::new(|| {
         let matches = DEFINITION.clone().try_get_matches_from(None::<&str>);

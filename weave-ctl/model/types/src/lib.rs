@@ -41,6 +41,13 @@ pub fn error_chain(error: &dyn std::error::Error) -> String {
     }
 }
 
+/// Encodes one of weave's own messages. Only a map whose keys are not strings cannot be encoded; it
+/// gives an empty text, which every reader rejects.
+#[must_use]
+pub fn to_json(message: &impl serde::Serialize) -> String {
+    serde_json::to_string(message).unwrap_or_else(|_| String::new())
+}
+
 /// Parses a boolean like Go's `strconv.ParseBool`.
 #[must_use]
 pub fn boolean(text: &str) -> Option<bool> {

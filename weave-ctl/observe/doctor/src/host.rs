@@ -434,3 +434,27 @@ pub(crate) fn unchecked(facts: &HostFacts) -> impl Iterator<Item = Finding> {
         .run("weave doctor, once that cause is removed")
     })
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_check_that_could_not_be_made_is_a_finding() {
+        let facts = HostFacts {
+            unchecked: vec![("the containers", "no answer".to_owned())],
+            ..HostFacts::default()
+        };
+
+        let found = crate::findings(None, &facts);
+        let finding = found
+            .iter()
+            .find(|finding| finding.id == FindingCode::NotChecked)
+            .unwrap();
+        assert_eq!(
+            finding.what,
+            "the containers could not be checked: no answer"
+        );
+    }
+}

@@ -67,7 +67,10 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
             .collect(),
         findings: findings
             .and_then(serde_json::from_value)
-            .unwrap_or_default(),
+            .unwrap_or_else(|error| {
+                tracing::error!(%error, "cannot pass on this host's findings");
+                Vec::new()
+            }),
         ..Host::default()
     }
 }

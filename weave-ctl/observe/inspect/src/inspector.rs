@@ -292,7 +292,7 @@ impl Inspector {
     }
 
     async fn send(&self, to: PeerName, message: &InspectorMessage) {
-        let bytes = serde_json::to_vec(message).unwrap_or_default();
+        let bytes = weave_types::to_json(message).into_bytes();
         self.0.node.tell(NodeInput::Unicast(to, bytes)).await;
     }
 

@@ -65,6 +65,10 @@ impl ClusterView {
         let mut services = self.kubernetes.as_ref()?.services.iter();
         let Service { namespace, .. } = services.find(|service| service.name == text)?;
 
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "an unknown name has no containers"
+        )]
         let found = self.resolve(text, Some(near)).unwrap_or_default();
         let is_near = found
             .iter()

@@ -15,7 +15,7 @@ pub(crate) const CONFIG_MAP: &str = "weave-net";
 /// whose value names the peer that is removing it.
 const PREFIX: &str = "kube-peers.weave.works/";
 /// Annotation with the list.
-const PEERS: &str = "kube-peers.weave.works/peers";
+pub(crate) const PEERS: &str = "kube-peers.weave.works/peers";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PeerListEntry {

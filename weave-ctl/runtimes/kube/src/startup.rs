@@ -267,4 +267,25 @@ mod tests {
             (false, false, vec![2])
         );
     }
+
+    #[test]
+    fn a_damaged_peer_list_discards_no_data() {
+        for (text, discards) in [
+            (r#"{"Peers":null}"#, true),
+            (r#"{"Peers":[7]}"#, false),
+            ("{", false),
+        ] {
+            let annotations = serde_json::json!({crate::peer_list::PEERS: text});
+            let mut list = PeerList::new(Some(
+                serde_json::json!({"metadata": {"annotations": annotations}}),
+            ));
+            let local = LocalState {
+                has_data: true,
+                has_pods: false,
+            };
+
+            let start = decide(&mut list, &nodes(&[1, 2]), &settings(&[]), local);
+            assert_eq!(start.discard, discards, "{text}");
+        }
+    }
 }

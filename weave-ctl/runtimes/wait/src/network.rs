@@ -20,7 +20,7 @@ impl NetworkSubscription {
     /// Subscribes to changes.
     pub(crate) fn subscribe() -> io::Result<Self> {
         let groups = libc::RTMGRP_LINK | libc::RTMGRP_IPV4_ROUTE;
-        netlink(u32::try_from(groups).unwrap_or_default()).map(Self)
+        netlink(u32::try_from(groups).unwrap_or(0)).map(Self)
     }
 
     /// Waits for a change.
@@ -104,7 +104,7 @@ fn multicast_route() -> io::Result<bool> {
 
     // Header of 16 bytes, then a route message of 12 bytes in which only the family is set.
     let mut request = [0; 28];
-    let length = u32::try_from(request.len()).unwrap_or_default();
+    let length = u32::try_from(request.len()).unwrap_or(0);
     let flags = (libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16;
     put(&mut request, 0, &length.to_ne_bytes());
     put(&mut request, 4, &libc::RTM_GETROUTE.to_ne_bytes());

@@ -195,6 +195,10 @@ impl<'a> ConnectionTrace<'a> {
             servers => Ok(servers.to_vec()),
         };
 
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "the diagnosis goes on without these containers"
+        )]
         let mut servers = match to.parse::<IpAddr>() {
             Ok(address) => vec![(vec![address], found.unwrap_or_default().into_iter().next())],
             Err(_) if found.is_err() && self.is_outside_name(to) => vec![(Vec::new(), None)],
@@ -260,6 +264,10 @@ impl<'a> ConnectionTrace<'a> {
         }
 
         let resolved = self.resolve(client, text).await;
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "the diagnosis goes on without these containers"
+        )]
         let mut targets = resolved.as_ref().cloned().unwrap_or_default();
         match targets.as_slice() {
             [] => {}
@@ -638,6 +646,10 @@ impl<'a> ConnectionTrace<'a> {
     /// Explains lost packets. Queries the cluster again, because the hosts at both ends may have
     /// noticed the cause only when the packets were sent.
     async fn silence(&self, what: String, ends: [Option<&Host>; 2]) -> PingFault {
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "the diagnosis goes on without these containers"
+        )]
         let query = async {
             query_cluster(self.client, Wanted::default())
                 .await

@@ -132,7 +132,7 @@ fn command(line: &str, weave: &Path) -> Command {
 }
 
 fn pack(files: &[(&str, String)]) -> io::Result<Vec<u8>> {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or(Duration::ZERO);
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
     for (name, text) in files {
         let mut header = tar::Header::new_gnu();

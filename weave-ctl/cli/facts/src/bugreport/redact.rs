@@ -6,6 +6,7 @@ use std::fs;
 
 use regex::Regex;
 use weave_client::Env;
+use weave_os::file::IfFound as _;
 use weave_types::file_names::{PASSWORD, PREVIOUS_PASSWORD};
 
 const REDACTED: &str = "[redacted]";
@@ -30,16 +31,25 @@ const PATTERNS: [&str; 7] = [
 
 /// Returns the passwords of this host.
 pub(super) fn passwords(env: &Env) -> Vec<String> {
-    let directories = [&env.paths.data_dir, &env.paths.run_dir];
-    let files =
-        directories.map(|directory| [PASSWORD, PREVIOUS_PASSWORD].map(|name| directory.join(name)));
-    files
-        .into_iter()
-        .flatten()
-        .filter_map(|file| fs::read(file).ok())
-        .chain([env.password.as_bytes().to_vec()])
-        .map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned())
-        .collect()
+    let mut all = vec![env.password.as_bytes().to_vec()];
+    for directory in [&env.paths.data_dir, &env.paths.run_dir] {
+        for file in [PASSWORD, PREVIOUS_PASSWORD].map(|name| directory.join(name)) {
+            match fs::read(&file).if_found() {
+                Ok(password) => all.extend(password),
+                // Only root has access to the passwords.
+                Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {}
+                Err(error) => weave_client::output::note(&format!(
+                    "WARNING: cannot read {} ({error}): check that the archive does not contain that password.",
+                    file.display()
+                )),
+            }
+        }
+    }
+
+    let texts = all
+        .iter()
+        .map(|bytes| String::from_utf8_lossy(bytes).trim().to_owned());
+    texts.collect()
 }
 
 /// Filter for all text in the archive.

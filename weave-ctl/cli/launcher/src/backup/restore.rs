@@ -293,3 +293,21 @@ fn write_file(file: &Path, content: &[u8], mode: u32) -> anyhow::Result<()> {
         .and_then(|()| replace_durably(file, content, mode))
         .with_context(|| format!("cannot write {}", file.display()))
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn only_a_missing_or_damaged_store_is_replaced_unseen() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("store");
+        assert!(matches!(local_store(&file), Ok(None)));
+
+        fs::write(&file, "damaged").unwrap();
+        assert!(matches!(local_store(&file), Ok(None)));
+
+        assert!(local_store(dir.path()).is_err());
+    }
+}

@@ -70,6 +70,10 @@ pub(super) fn configure(
     given.entries.extend(args.flags.layer.entries.clone());
     given.entries.remove("token-file");
     let file = config_file::load(&env.config_file);
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "the error is returned below, if the file is needed"
+    )]
     let found = ConfigLayers {
         file: file.clone().unwrap_or_default(),
         given: given.clone(),

@@ -518,6 +518,22 @@ mod tests {
         }
     }
 
+    #[test]
+    fn an_unreadable_configuration_of_docker_may_require_tls() {
+        let root = tempfile::tempdir().unwrap();
+        let found = || tls_options_from_config(&["dockerd".to_owned()], root.path());
+
+        write(root.path(), "etc/docker/daemon.json", "\n");
+        assert_eq!(found().unwrap(), [""; 0]);
+
+        write(
+            root.path(),
+            "etc/docker/daemon.json",
+            r#"{"tlsverify": true,"#,
+        );
+        assert!(found().is_err());
+    }
+
     fn tls(verify: bool, names: [&str; 3]) -> Option<TlsOptions> {
         let [ca, cert, key] = names.map(PathBuf::from);
 

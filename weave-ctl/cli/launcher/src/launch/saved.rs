@@ -107,3 +107,23 @@ pub(crate) fn forget(paths: &Paths) -> io::Result<()> {
 
     SavedPassword { directories }.forget()
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn unreadable_options_are_neither_missing_nor_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let [first, second] = ["run", "data"].map(|name| dir.path().join(name));
+        let load = || load(&[first.clone(), second.clone()]);
+        assert!(matches!(load(), Ok(None)));
+
+        replace_private(&second.join(OPTIONS_FILE), b"{").unwrap();
+        assert!(matches!(load(), Err(UnusableOptions::Damaged(..))));
+
+        fs::write(&first, "not a directory").unwrap();
+        assert!(matches!(load(), Err(UnusableOptions::Unreadable(..))));
+    }
+}

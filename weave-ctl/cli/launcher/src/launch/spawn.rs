@@ -112,6 +112,10 @@ impl StartingDaemon {
             DaemonParent::None | DaemonParent::Supervisor { .. } => {
                 let log = options.paths.log();
                 let code = status.code().and_then(|code| u8::try_from(code).ok());
+                #[allow(
+                    clippy::disallowed_methods,
+                    reason = "the failure is reported with or without the log"
+                )]
                 let lines = tail(&log).unwrap_or_default();
                 Err(start_error(code, &lines, &log.display().to_string()))
             }

@@ -296,6 +296,10 @@ fn quoted(word: &str) -> String {
 }
 
 /// Exit status and last log lines of a daemon that did not start.
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the failure is reported with or without the log"
+)]
 pub(crate) fn failure(lines: usize) -> (Option<u8>, String) {
     let code = property("ExecMainStatus").parse().ok();
     // Flush the journal first, as it may not have stored the daemon's last line yet.

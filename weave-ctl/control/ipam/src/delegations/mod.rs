@@ -327,7 +327,7 @@ impl Delegations {
         neighbour: Option<PeerName>,
     ) -> Keys {
         let ceiling = highest_timestamp(out.unix_now().unsigned_abs().saturating_mul(1000));
-        let lines = str::from_utf8(payload).unwrap_or_default().lines();
+        let lines = str::from_utf8(payload).unwrap_or("").lines();
         let mut new: Keys = lines
             .filter_map(|line| self.store(line, ceiling, neighbour))
             .collect();

@@ -101,6 +101,10 @@ impl RosterStatement {
     /// Returns whether the signed JSON `line` contains exactly this statement, with no unknown
     /// fields.
     fn is_all_of(&self, line: &str) -> bool {
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "a line that is no JSON object equals no statement"
+        )]
         let mut fields: serde_json::Map<_, _> = serde_json::from_str(line).unwrap_or_default();
         fields.remove("by");
         fields.remove("signature");

@@ -105,6 +105,10 @@ impl Channel for TestChannel {
     ) -> Result<(), RejectedMessage> {
         self.received.push((from, payload.to_vec()));
         if payload == b"ping" {
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the test does not depend on the result"
+            )]
             let _ = out.unicast(from, b"pong".to_vec());
         }
         Ok(())

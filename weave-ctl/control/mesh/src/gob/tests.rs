@@ -385,6 +385,7 @@ proptest! {
 
     #[test]
     fn random_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+#[expect(clippy::let_underscore_must_use, reason = "the test does not depend on the result")]
         let _ = all(&bytes);
     }
 
@@ -394,7 +395,9 @@ proptest! {
             let mut stream = vector(name);
             let at = at.index(stream.len());
             stream[at] = byte;
+#[expect(clippy::let_underscore_must_use, reason = "the test does not depend on the result")]
             let _ = all(&stream);
+#[expect(clippy::let_underscore_must_use, reason = "the test does not depend on the result")]
             let _ = all(&stream[..at]);
         }
     }

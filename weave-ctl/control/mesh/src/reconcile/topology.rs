@@ -463,53 +463,55 @@ mod tests {
     }
 
     proptest! {
-        /// The requester may have seen any part of the history, and may learn more before the
-        /// answer arrives.
-        #[test]
-        fn requested_records_arrive_unchanged(states in states(), seen in any::<[prop::sample::Index; 2]>()) {
-            let mut sender = table();
-            for state in &states {
-                drop(sender.apply(vec![state.clone()]));
+            /// The requester may have seen any part of the history, and may learn more before the
+            /// answer arrives.
+            #[test]
+            fn requested_records_arrive_unchanged(states in states(), seen in any::<[prop::sample::Index; 2]>()) {
+                let mut sender = table();
+                for state in &states {
+                    drop(sender.apply(vec![state.clone()]));
+                }
+                let last = states.last().unwrap();
+                prop_assert_eq!(sender.get(name(1)), Some(last));
+
+                let mut seen = seen.map(|s| s.index(states.len()));
+                seen.sort_unstable();
+                let mut requester = table();
+                requester.apply(vec![states[seen[0]].clone()]);
+                let has = record_version(requester.get(name(1)).unwrap()).unwrap();
+                let payload = records(&sender, &mut Versions::from([(1, has)]), 1000);
+                requester.apply(vec![states[seen[1]].clone()]);
+
+                let mut decoded = decode(&payload).unwrap();
+                let record = decoded.pop().unwrap();
+                if let Some(whole) = record.complete(requester.get(name(1))) {
+                    prop_assert_eq!(&whole, last);
+                } else {
+                    // Happens only if the requester has seen another process of the peer meanwhile.
+                    prop_assert!(states[seen[0]].uid != states[seen[1]].uid);
+                }
+
+                let payload = records(&sender, &mut Versions::from([(1, Version::default())]), 1000);
+                prop_assert_eq!(decode(&payload).unwrap(), [PeerUpdate { peer: last.clone(), changes: None }]);
             }
-            let last = states.last().unwrap();
-            prop_assert_eq!(sender.get(name(1)), Some(last));
 
-            let mut seen = seen.map(|s| s.index(states.len()));
-            seen.sort_unstable();
-            let mut requester = table();
-            requester.apply(vec![states[seen[0]].clone()]);
-            let has = record_version(requester.get(name(1)).unwrap()).unwrap();
-            let payload = records(&sender, &mut Versions::from([(1, has)]), 1000);
-            requester.apply(vec![states[seen[1]].clone()]);
+            #[test]
+            fn arbitrary_bytes_never_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..200), states in states(),
+                         at in any::<prop::sample::Index>(), byte: u8) {
+    #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
+                let _ = decode(&bytes);
 
-            let mut decoded = decode(&payload).unwrap();
-            let record = decoded.pop().unwrap();
-            if let Some(whole) = record.complete(requester.get(name(1))) {
-                prop_assert_eq!(&whole, last);
-            } else {
-                // Happens only if the requester has seen another process of the peer meanwhile.
-                prop_assert!(states[seen[0]].uid != states[seen[1]].uid);
+                let mut sender = table();
+                for state in states {
+                    drop(sender.apply(vec![state]));
+                }
+                bytes = records(&sender, &mut Versions::from([(1, Version::default())]), 1000);
+                let at = at.index(bytes.len());
+                bytes[at] = byte;
+    #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
+                let _ = decode(&bytes);
             }
-
-            let payload = records(&sender, &mut Versions::from([(1, Version::default())]), 1000);
-            prop_assert_eq!(decode(&payload).unwrap(), [PeerUpdate { peer: last.clone(), changes: None }]);
         }
-
-        #[test]
-        fn arbitrary_bytes_never_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..200), states in states(),
-                     at in any::<prop::sample::Index>(), byte: u8) {
-            let _ = decode(&bytes);
-
-            let mut sender = table();
-            for state in states {
-                drop(sender.apply(vec![state]));
-            }
-            bytes = records(&sender, &mut Versions::from([(1, Version::default())]), 1000);
-            let at = at.index(bytes.len());
-            bytes[at] = byte;
-            let _ = decode(&bytes);
-        }
-    }
 
     #[test]
     fn only_changed_connections_are_sent() {

@@ -402,34 +402,35 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn packets_round_trip(channel in "[^\\pC\\p{Zl}\\p{Zp}]{0,20}", scope: u32, body in body(),
-                             cut in any::<prop::sample::Index>(), at in any::<prop::sample::Index>(), bit in 0..8_u8) {
-            let packet = ReconcilePacket { channel, scope, body };
-            let mut bytes = packet.encode();
-            prop_assert_eq!(ReconcilePacket::decode(&bytes), Ok(packet.clone()));
+            #[test]
+            fn packets_round_trip(channel in "[^\\pC\\p{Zl}\\p{Zp}]{0,20}", scope: u32, body in body(),
+                                 cut in any::<prop::sample::Index>(), at in any::<prop::sample::Index>(), bit in 0..8_u8) {
+                let packet = ReconcilePacket { channel, scope, body };
+                let mut bytes = packet.encode();
+                prop_assert_eq!(ReconcilePacket::decode(&bytes), Ok(packet.clone()));
 
-            // A truncated or damaged message is refused or decoded to something else, but never
-            // causes a panic.
-            let short = bytes.get(..cut.index(bytes.len())).unwrap();
-            prop_assert!(ReconcilePacket::decode(short).is_err() || matches!(packet.body, ReconcileBody::Records(_)));
+                // A truncated or damaged message is refused or decoded to something else, but never
+                // causes a panic.
+                let short = bytes.get(..cut.index(bytes.len())).unwrap();
+                prop_assert!(ReconcilePacket::decode(short).is_err() || matches!(packet.body, ReconcileBody::Records(_)));
 
-            let at = at.index(bytes.len());
-            bytes[at] ^= 1 << bit;
-            if let Ok(other) = ReconcilePacket::decode(&bytes) {
-                prop_assert_eq!(ReconcilePacket::decode(&other.encode()), Ok(other));
+                let at = at.index(bytes.len());
+                bytes[at] ^= 1 << bit;
+                if let Ok(other) = ReconcilePacket::decode(&bytes) {
+                    prop_assert_eq!(ReconcilePacket::decode(&other.encode()), Ok(other));
+                }
+            }
+
+            #[test]
+            fn arbitrary_bytes_never_panic(kind in 0..8_u8, rest in prop::collection::vec(any::<u8>(), 0..200)) {
+    #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
+                let _ = ReconcilePacket::decode(&rest);
+                let bytes = [&[VERSION, kind, 0, 0, 0, 0, 0], rest.as_slice()].concat();
+                if let Ok(packet) = ReconcilePacket::decode(&bytes) {
+                    prop_assert_eq!(ReconcilePacket::decode(&packet.encode()), Ok(packet));
+                }
             }
         }
-
-        #[test]
-        fn arbitrary_bytes_never_panic(kind in 0..8_u8, rest in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = ReconcilePacket::decode(&rest);
-            let bytes = [&[VERSION, kind, 0, 0, 0, 0, 0], rest.as_slice()].concat();
-            if let Ok(packet) = ReconcilePacket::decode(&bytes) {
-                prop_assert_eq!(ReconcilePacket::decode(&packet.encode()), Ok(packet));
-            }
-        }
-    }
 
     #[test]
     fn malformed_messages_are_refused() {

@@ -31,7 +31,7 @@ pub(super) enum NoticeTrigger {
 
 impl Node {
     pub(super) fn send_to_indirect(&mut self, time: Time, to: PeerName, message: PathMessage) {
-        let text = serde_json::to_string(&message).unwrap_or_default();
+        let text = weave_types::to_json(&message);
         // The message may be dropped, because the paths retransmit lost ones.
         if !self.gossip.mesh.has_room_for_unicast(to, text.len()) {
             return;

@@ -251,6 +251,10 @@ fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the API server validates labels, and an object may have none"
+)]
 fn labels(object: &Value) -> Labels {
     Labels::deserialize(&object["metadata"]["labels"]).unwrap_or_default()
 }

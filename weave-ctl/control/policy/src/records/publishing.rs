@@ -77,7 +77,7 @@ impl PolicyRecords {
         };
         let line = match &self.credentials {
             Some(credentials) => credentials.key.sign(SignaturePurpose::Policy, &record),
-            None => serde_json::to_string(&record).unwrap_or_default(),
+            None => weave_types::to_json(&record),
         };
         CheckedRecord::decode(&line, u64::MAX)
             .map_err(|why| why.at(format!("cannot publish {name}")))

@@ -41,6 +41,10 @@ async fn server(router: Router) -> TestHttpServer {
         .unwrap();
     let (stop, stopped) = oneshot::channel();
     let task = tokio::spawn(serve(listener, router, async {
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the test does not depend on the result"
+        )]
         let _ = stopped.await;
     }));
     TestHttpServer {
@@ -574,6 +578,10 @@ async fn unix_socket_replaces_a_stale_one() {
     let listener = Listener::bind(name).await.unwrap().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     let task = tokio::spawn(serve(listener, router_with(recorded()), async {
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the test does not depend on the result"
+        )]
         let _ = stopped.await;
     }));
 

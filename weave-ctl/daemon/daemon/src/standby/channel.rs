@@ -175,6 +175,10 @@ impl StandbyChannel {
 
     /// Ends the connection, and waits until the standby process has acted on that.
     pub(super) fn close(self) {
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the other end may have gone"
+        )]
         let _ = self.0.shutdown(Shutdown::Write);
         while self.receive::<StandbyReply>().is_ok() {}
     }

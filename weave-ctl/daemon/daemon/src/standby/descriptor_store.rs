@@ -55,7 +55,7 @@ pub(super) fn remove(key: &SocketKey) {
 
 /// Returns the name of a socket in the store, which must not contain a colon.
 fn encode(key: &SocketKey) -> String {
-    BASE64URL_NOPAD.encode(&serde_json::to_vec(key).unwrap_or_default())
+    BASE64URL_NOPAD.encode(&weave_types::to_json(key).into_bytes())
 }
 
 fn decode(name: &str) -> Option<SocketKey> {

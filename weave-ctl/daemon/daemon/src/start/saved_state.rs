@@ -81,7 +81,7 @@ impl SavedState {
         let name = choose_peer_name(options, &stored, previous.as_ref(), bridge)?;
         let now = SystemTime::UNIX_EPOCH
             .elapsed()
-            .unwrap_or_default()
+            .unwrap_or(std::time::Duration::ZERO)
             .as_secs();
         let mut identity =
             PeerIdentity::for_name(stored.identity.take(), name, now, &mut rand::rng());

@@ -549,3 +549,19 @@ fn raise_memlock() {
         tracing::debug!(%error, "cannot raise RLIMIT_MEMLOCK");
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn pins_that_cannot_be_opened_are_not_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let pin = dir.path().join("SUBNETS");
+        fs::write(&pin, "").unwrap();
+
+        assert!(remove_incompatible_pins(dir.path(), 1).is_err());
+        assert!(pin.exists());
+    }
+}

@@ -132,7 +132,7 @@ impl FastPathMaps {
 
         Ok(Self {
             generation: open(bpf_dir, "GENERATION")?,
-            last_generation: UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64,
+            last_generation: UNIX_EPOCH.elapsed().unwrap_or(Duration::ZERO).as_nanos() as u64,
             lease: open(bpf_dir, "LEASE")?,
             config: open(bpf_dir, "CONFIG")?,
             written_config: None,

@@ -188,3 +188,18 @@ pub fn end_forwarding(bpf_dir: &Path, ports: &[u32]) -> anyhow::Result<()> {
 
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_map_that_cannot_be_read_may_have_networks() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(!are_pinned(dir.path()));
+
+        fs::create_dir_all(crate::fastdp::loader::maps_dir(dir.path()).join("SUBNETS")).unwrap();
+        assert!(are_pinned(dir.path()));
+    }
+}

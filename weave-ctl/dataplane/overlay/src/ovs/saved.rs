@@ -8,6 +8,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use weave_common::{NextHop, host_ip, ip_addr};
+use weave_os::file::IfFound as _;
 
 /// Name of the file in the directory for runtime files.
 pub(super) const FILE_NAME: &str = "weave-ovs.hops";
@@ -28,8 +29,11 @@ pub(super) fn write(path: &Path, hops: &BTreeMap<u32, NextHop>) -> io::Result<()
 
 /// Returns the next hops that can be read. Traffic to other peers pauses until they are connected.
 pub(super) fn read(path: &Path) -> BTreeMap<u32, NextHop> {
-    let text = fs::read_to_string(path).unwrap_or_default();
-    text.lines().filter_map(parse).collect()
+    let text = fs::read_to_string(path).if_found().unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot read the saved next hops");
+        None
+    });
+    text.unwrap_or_default().lines().filter_map(parse).collect()
 }
 
 fn parse(line: &str) -> Option<(u32, NextHop)> {

@@ -394,3 +394,18 @@ pub fn remove_filters(interface: &str) {
         attach::remove_filter_of(hook, interface);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn no_port_is_admitted_while_the_pin_of_the_exit_filter_is_unknown() {
+        let dir = tempfile::tempdir().unwrap();
+        guard_exit(dir.path(), "absent").unwrap();
+
+        std::fs::write(pins::dir(dir.path()), "not a directory").unwrap();
+        assert!(guard_exit(dir.path(), "absent").is_err());
+    }
+}

@@ -672,6 +672,10 @@ async fn malformed_and_forged_datagrams_are_dropped() {
             } else {
                 usize::MAX
             });
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the test does not depend on the result"
+            )]
             let _ = socket.send_to(&packet, target);
         }
     })

@@ -30,6 +30,7 @@ pub fn packet(data: &[u8]) {
     let read: Vec<_> = packet::records(records).filter_map(Result::ok).collect();
     let mut written = Vec::new();
     for record in &read {
+        #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
         let _ = packet::kind(record.frame);
         if let Some(probe) = super::probe::decode(record.frame) {
             assert_eq!(
@@ -172,6 +173,7 @@ pub fn frame(data: &[u8]) {
 
     let mtu = u16::from_be_bytes(*mtu);
     let mut scratch = Vec::new();
+    #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
     let _ = packet::kind(frame);
     let kind = match fragment::kind(frame) {
         fragment::IpKind::Ipv4 { .. } => fragment::IpKind::Ipv4 { df: false },

@@ -158,6 +158,10 @@ impl UdpStreamTask {
 
             let can_send = socket.can_send();
             let room = PIPE.min(socket.send_capacity() - socket.send_queue());
+            #[allow(
+                clippy::disallowed_methods,
+                reason = "a socket that cannot receive has no data"
+            )]
             let incoming = socket.peek(PIPE).unwrap_or_default();
             tokio::select! {
                 // Poll in order: deliver received data before handling a reset, and process

@@ -37,6 +37,10 @@ impl VirtualNetwork {
             if noise(sent.len()) % 100 >= network.loss_percent.load(Ordering::Relaxed)
                 && let Some(receiver) = network.hosts.lock().get(&to)
             {
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "the test does not depend on the result"
+                )]
                 let _ = wire.send((
                     Instant::now() + LATENCY,
                     Arc::clone(receiver),
@@ -225,7 +229,15 @@ fn hostile_segments_cause_no_panic() {
         for step in 0..40 {
             let now = Duration::from_millis(70) * step;
             let end = &mut ends[step as usize % 2];
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the test does not depend on the result"
+            )]
             let _ = end.socket().send_slice(&vec![0; below(1500)]);
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "the test does not depend on the result"
+            )]
             let _ = end.socket().recv_slice(&mut vec![0; below(1500)]);
             for mut segment in std::mem::take(&mut in_flight) {
                 while below(4) == 0 {

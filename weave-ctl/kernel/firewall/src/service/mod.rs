@@ -13,7 +13,7 @@ use weave_netlink::Netns;
 pub async fn forwarding(ns: &Netns) -> [bool; 2] {
     ns.run(|| ["ipv4", "ipv6"].map(is_forwarding))
         .await
-        .unwrap_or_default()
+        .unwrap_or([false; 2])
 }
 
 fn is_forwarding(family: &str) -> bool {

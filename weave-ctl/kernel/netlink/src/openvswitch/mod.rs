@@ -294,6 +294,10 @@ impl OvsClient {
         let by_number = Attributes::of(PORT_NUMBER, number.to_ne_bytes());
         let by_name = Attributes::text(PORT_NAME, name);
 
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "a port that is not found is created, which reports any lasting failure"
+        )]
         let found = self
             .request(OvsFamily::Port, GET, &by_number)
             .unwrap_or_default();
