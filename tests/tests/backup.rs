@@ -215,16 +215,20 @@ fn bad_backups_change_nothing_and_a_replaced_password_stays_replaced() {
         ensure!(host.sh(&format!("stat -c %a {file}"))? == "600\n");
         check_bad_files(host, &file)?;
 
-        // A directory in the place of a file ends the restore halfway, as a crash would.
+        // A password that cannot be read may be newer than the backup's.
         host.sh(LOSE_DATA)?;
         fs::remove_file(policies.join("guard.json"))?;
         host.sh("mkdir $WEAVE_DATA_DIR/weave-password")?;
+        refused(host, &["restore", &file], "Nothing was changed")?;
+
+        // A directory in the place of a temporary file ends the restore halfway, as a crash would.
+        host.sh("cd $WEAVE_DATA_DIR && mv weave-password weave-password.weave-new")?;
         refused(host, &["restore", &file], "incomplete")?;
         for start in ["launch", "init"] {
             refused(host, &[start], "was interrupted")?;
         }
 
-        host.sh("rmdir $WEAVE_DATA_DIR/weave-password")?;
+        host.sh("rmdir $WEAVE_DATA_DIR/weave-password.weave-new")?;
         host.sh(&format!("weave-ctl restore - <{file} || test $? = {ON_HOLD}"))?;
         host.sh("weave-ctl restore --confirm")?;
         host.sh("weave-ctl policy list | grep guard")?;
