@@ -476,7 +476,7 @@ async fn requests_to_create_a_container_are_rewritten() {
             "broken\n",
         ),
         (
-            json("200 OK", "{}"),
+            json("200 OK", r#"{"Id":"sha256:0","Config":null}"#),
             "500 Internal Server Error",
             "No command specified\n",
         ),
