@@ -124,3 +124,40 @@ fn an_address_that_docker_has_not_released_becomes_free() {
         Ok(())
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn former_addresses_yield_to_containers_of_other_hosts() {
+    Plan::mesh(2).test("formeryield", |lab| {
+        let (needy, holder) = (Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?);
+        needy.launch(&[])?;
+        holder.launch(&[&needy.host().address().to_string()])?;
+        needy.host().wait_connections(1, "established")?;
+        needy.sh("weave-ctl grant h2 --no-quota")?;
+        for engine in [&needy, &holder] {
+            engine.sh("weave-ctl network create --subnet=172.22.1.0/29 shop")?;
+        }
+
+        holder.run_with("box", &["--net=shop", "--name=web", "--stop-signal=KILL"])?;
+        let restart = || -> Result<String> {
+            let format = "{{.NetworkSettings.Networks.shop.IPAddress}}";
+            let former = holder.sh(&format!("docker inspect -f '{format}' web"))?;
+            holder.sh("docker restart web")?;
+
+            holder.wait_ping("web", former.trim())?;
+            Ok(former.trim().to_owned())
+        };
+
+        let former = restart()?;
+        needy.run_with("box", &["--net=shop", "--name=fixed", "--ip", &former])?;
+        needy.wait_ping("fixed", "web")?;
+
+        // The subnet has five addresses for containers.
+        restart()?;
+        for name in ["third", "fourth", "fifth"] {
+            needy.run(name, "shop")?;
+            holder.wait_ping("web", name)?;
+        }
+        Ok(())
+    });
+}

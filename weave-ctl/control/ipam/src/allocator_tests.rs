@@ -999,6 +999,28 @@ fn recorded_weave_net_messages_are_understood() {
 }
 
 #[test]
+fn a_claim_waits_for_an_address_that_its_holder_gives_up() {
+    let subnet = "10.2.0.0/27";
+    let mut net = AllocatorNetwork::new(subnet, 1, &[InitMode::default(), InitMode::default()]);
+    for host in 0..2 {
+        net.allocate(host, "first", subnet).unwrap();
+    }
+    let former = (1..31)
+        .map(|last| cidr(&format!("10.2.0.{last}/27")))
+        .find(|address| net.allocators[0].take_free(*address).unwrap())
+        .unwrap();
+
+    assert_eq!(net.claim(1, "needed", &former.to_string()), None);
+    let shortages = net.allocators[0].take_shortages();
+    assert!(shortages.iter().any(|range| range.contains(former.addr)));
+
+    let owner = former.ip().to_string();
+    net.allocators[0].free(&owner, former.addr).unwrap();
+    net.at(1, |allocator, out| allocator.tick(out));
+    assert!(net.allocators[1].has_address("needed", former.addr));
+}
+
+#[test]
 fn a_request_in_a_full_subnet_tells_all_its_owners() {
     let subnet = "10.2.0.0/27";
     let mut net = AllocatorNetwork::new(subnet, 1, &[InitMode::default(), InitMode::default()]);

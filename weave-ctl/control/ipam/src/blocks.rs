@@ -9,7 +9,7 @@ use std::time::Duration;
 use tracing::debug;
 use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
-use weave_types::address::{Cidr, Range};
+use weave_types::address::{Address, Cidr, Range};
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
@@ -77,6 +77,8 @@ pub(super) struct BlockRequests {
     shortage_told: BTreeMap<Cidr, Now>,
     /// Ranges in which a request has found no address, since the last [`Allocator::take_shortages`].
     pub(crate) shortages: Vec<Range>,
+    /// Addresses from [`Allocator::take_free`], which their holders give up after a shortage.
+    pub(crate) yielding: BTreeSet<Address>,
     next_return: Option<Now>,
 }
 

@@ -293,6 +293,10 @@ impl Allocator {
                 debug!(range = %chunk, peer = %receiver, "granting address space");
                 self.conflicts.duplicates.reserved.remove(&chunk.start);
             }
+            // The address is about to be freed. Without an answer, the peer asks again.
+            None if range.size() == 1 && self.blocks.yielding.contains(&range.start) => {
+                return self.blocks.shortages.push(range);
+            }
             None => {
                 self.blocks.shortages.push(range);
                 #[expect(

@@ -416,6 +416,7 @@ impl Allocator {
             !self.is_paused() && self.manages(cidr.addr) && self.space.claim(cidr.addr).is_ok();
         if is_taken {
             self.record(ANONYMOUS, OwnerKind::Other, cidr);
+            self.blocks.yielding.insert(cidr.addr);
             self.finish();
         }
 
@@ -426,6 +427,7 @@ impl Allocator {
         let id = recorded_id(id, cidr.addr);
         self.owned.add(&id, kind, cidr);
         self.containers.dead.remove(&id);
+        self.blocks.yielding.remove(&cidr.addr);
         self.orphans.lost.remove(&cidr.addr);
         self.conflicts.duplicates.reserved.remove(&cidr.addr);
     }
@@ -564,6 +566,7 @@ impl Allocator {
             return Err(IpamError::NotFound(addr.into(), id.to_owned()));
         }
 
+        self.blocks.yielding.remove(&addr);
         self.release(addr);
         self.finish();
         Ok(())
