@@ -238,3 +238,32 @@ fn containers_that_a_full_disk_kept_down_come_back() {
         })
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn containers_that_have_an_address_restart_on_a_full_disk_with_their_names() {
+    Plan::mesh(1).test("full-restart", |lab: &Lab| {
+        let host = lab.host(1)?;
+        let disk = Disk::mount(host.data_dir())?;
+        let engine = Engine::start(host)?;
+        engine.launch(&[])?;
+        engine.sh("weave-ctl network create shop")?;
+        let networks = ["shop", "weave"];
+        for network in networks {
+            let name = format!("--name=on-{network}");
+            engine.run_with("box", &["--net", network, &name, "--stop-signal=KILL"])?;
+        }
+
+        disk.fill()?;
+        allocate_until_refused(host, "x")?;
+
+        for network in networks {
+            let name = format!("on-{network}");
+            engine.sh(&format!("docker restart {name}; docker restart {name}"))?;
+
+            // Docker's own server doesn't know the name with its domain.
+            engine.wait_ping(&name, format!("{name}.weave.local"))?;
+        }
+        Ok(())
+    });
+}

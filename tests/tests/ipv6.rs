@@ -413,6 +413,35 @@ fn docker_containers_have_both_families() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_container_that_has_turned_ipv6_off_gets_none() {
+    Plan::mesh(1).dual_stack().test("sixnone", |lab: &Lab| {
+        let engine = Engine::start(lab.host(1)?)?;
+        engine.launch(&[])?;
+        engine.sh("weave-ctl network create shop")?;
+
+        for network in ["shop", "weave", "bridge"] {
+            let name = format!("on-{network}");
+            let off = "--sysctl=net.ipv6.conf.all.disable_ipv6=1";
+            engine.run_with("box", &["--net", network, "--name", &name, off])?;
+            if network == "bridge" {
+                engine.attach(&name)?;
+            }
+
+            // The name is the last thing that a container gets.
+            wait_for(&format!("{name} without an AAAA record"), LIMIT, || {
+                let page = weave(engine.host(), "status dns")?;
+                ensure!(page.contains(&name) && !page.contains("fd77"), "{page}");
+                Ok(Some(()))
+            })?;
+            let addresses = engine.sh(&format!("docker exec {name} ip -o address"))?;
+            ensure!(!addresses.contains("inet6"), "{addresses}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
 fn docker_containers_lose_their_aaaa_records_with_their_addresses() {
     Plan::mesh(1).dual_stack().test("sixoff", |lab: &Lab| {
         let (host, world) = (lab.host(1)?, ProxiedEngine::start(lab.host(1)?)?);

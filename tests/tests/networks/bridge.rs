@@ -564,3 +564,45 @@ fn the_outside_sends_no_segment_above_the_networks_mtu() {
         Ok(())
     });
 }
+
+/// The segment size must fit without the help of ICMP, which the inner network may drop.
+#[test]
+#[ignore = "needs root"]
+fn a_routing_container_passes_on_no_segment_size_above_the_networks_mtu() {
+    Plan::members(1).test("netinner", |lab| {
+        let host = lab.host(1)?;
+        let engine = Engine::start(host)?;
+        engine.launch(&[])?;
+        engine.sh("weave-ctl network create shop
+                   docker run -d --name inner --net none --stop-signal KILL box sleep 9999")?;
+        let shop = NetworkUnderTest { engine: &engine, outside: host, name: "shop", published: 0 };
+
+        let router = shop.run("router", "--cap-add NET_ADMIN --sysctl net.ipv4.ip_forward=1")?.netns;
+        let inner = engine.netns_of("inner")?;
+        let web = shop.run("web", "")?;
+
+        let run = |netns: &str, script: &str| netns::run_in(netns, &["sh", "-ec", script])?.ok();
+        run(&router, &format!(
+            "ip link add inner type veth peer name eth0 netns {inner}
+             ip address add 172.30.0.1/24 dev inner
+             ip link set inner up
+             nft 'table ip inner {{ chain out {{ type nat hook postrouting priority 100; masquerade; }}; }}'"
+        ))?;
+        run(&inner, "ip address add 172.30.0.2/24 dev eth0; ip link set eth0 up; ip route add default via 172.30.0.1")?;
+
+        // `web` announces the size of an inner network, as if it were a router too.
+        run(&web.netns, "ip route change $(ip route show scope link) advmss 1460")?;
+
+        let mtu: u32 = host.sh("ip -o link show weave | sed 's/.* mtu //; s/ .*//'")?.trim().parse()?;
+
+        wait_for("a segment size that fits", LIMIT, || {
+            let segment_size = netns::inside(&inner, || {
+                let stream = TcpStream::connect_timeout(&(web.address, PORT).into(), LIMIT)?;
+                Ok(socket2::SockRef::from(&stream).tcp_mss()?)
+            })?;
+
+            ensure!(segment_size <= mtu - 40, "{segment_size} with an MTU of {mtu}");
+            Ok(Some(()))
+        })
+    });
+}

@@ -78,6 +78,8 @@ pub struct AttachRequest<'a> {
     /// Addresses to add. The IPv6 addresses derived from them ([`ipv6`]) are added too. Addresses
     /// that the interface already has are kept.
     pub addrs: Vec<IpNetwork>,
+    /// False if the container must not get the derived addresses.
+    pub has_ipv6: bool,
     /// Name of the weave bridge.
     pub bridge: &'a str,
     /// Whether to route 224.0.0.0/4 through the interface.
@@ -211,7 +213,8 @@ impl AddressPlan {
 impl AttachRequest<'_> {
     /// Returns the addresses to add, with the IPv6 addresses that they imply on this bridge.
     fn all_addresses(&self, bridge: &Link) -> Vec<IpNetwork> {
-        let range = ipv6::range_of(bridge).filter(|_| ipv6::is_mtu_sufficient(self.interface.mtu));
+        let has_ipv6 = self.has_ipv6 && ipv6::is_mtu_sufficient(self.interface.mtu);
+        let range = ipv6::range_of(bridge).filter(|_| has_ipv6);
         ipv6::complete(range, &self.addrs)
     }
 }

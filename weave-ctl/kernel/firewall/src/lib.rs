@@ -29,6 +29,7 @@ pub mod nft;
 pub mod policy_table;
 pub mod redirect;
 pub mod refused;
+pub mod segment_size;
 pub mod service;
 pub mod subscription;
 pub mod weave_net_rules;

@@ -12,6 +12,7 @@ use weave_types::address::IpNetwork;
 
 use crate::managed::NftTables;
 use crate::nft;
+use crate::segment_size::CLAMP;
 
 const FAMILY: &str = "inet";
 const TABLE: &str = "weave-gateways";
@@ -123,17 +124,14 @@ fn hairpin_chain(bridge: &str) -> String {
 /// Returns the chain that lowers the segment size of TCP connections between a named network and
 /// the outside to what fits the network's MTU.
 ///
-/// A container that routes for an inner network forwards that network's larger size. Its transfers
-/// would stall wherever ICMP is dropped, although they work on a bridge with an MTU of 1500.
+/// This also serves a routing container that [`crate::segment_size`] doesn't recognise as one.
 fn segment_size_chain() -> String {
-    let clamp = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
-
     format!(
         r#"
         chain segment_size {{
             type filter hook forward priority -150; policy accept;
-            iifgroup {GROUP:#x} {clamp}
-            oifgroup {GROUP:#x} {clamp}
+            iifgroup {GROUP:#x} {CLAMP}
+            oifgroup {GROUP:#x} {CLAMP}
         }}
         "#
     )

@@ -95,6 +95,7 @@ impl DockerContainer {
             name: self.name.clone(),
             limits: self.bandwidth()?,
             has_chosen_mac: self.has_chosen_mac,
+            has_ipv6_off: self.has_ipv6_off,
             ..Default::default()
         };
         self.label(&mut container)?;
@@ -184,6 +185,8 @@ impl DockerContainer {
         let mut record = Record::of_namespace(opened).await?;
         let container = &mut record.container;
         container.name.clone_from(&self.name);
+        container.has_ipv6_off = self.has_ipv6_off;
+        container.may_route = self.may_route;
         let service = self.labels.get(COMPOSE_SERVICE);
         container.aliases = service
             .filter(|name| self.is_service(name))

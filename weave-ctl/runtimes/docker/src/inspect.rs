@@ -80,6 +80,8 @@ pub struct DockerContainer {
     pub(crate) has_chosen_mac: bool,
     /// Whether the user has turned IPv6 off with `--sysctl`.
     pub(crate) has_ipv6_off: bool,
+    /// Whether the container can set up an inner network, or has asked to forward packets.
+    pub(crate) may_route: bool,
     /// File on which Docker has mounted the network namespace.
     pub(crate) netns_path: String,
     /// Ports that are published while the container runs.
@@ -230,10 +232,16 @@ impl From<ContainerDetails<BoundedLabels>> for DockerContainer {
                 .iter()
                 .any(|endpoint| endpoint.desired_mac_address.is_some());
 
-        let has_ipv6_off = host_config
-            .sysctls
-            .iter()
-            .any(|(name, value)| name.ends_with("disable_ipv6") && value != "0");
+        let is_set = |name: &str| {
+            let value = host_config.sysctls.get(name);
+            value.is_some_and(|value| value != "0")
+        };
+        let has_ipv6_off = is_set("net.ipv6.conf.all.disable_ipv6")
+            || is_set("net.ipv6.conf.default.disable_ipv6");
+        let may_route = host_config.privileges.privileged
+            || crate::sandbox::has_capability(&host_config.privileges, "NET_ADMIN", false)
+            || is_set("net.ipv4.ip_forward")
+            || is_set("net.ipv6.conf.all.forwarding");
 
         let is_unlisted = name.ends_with(crate::placement::UNLISTED_SUFFIX);
         let is_unhealthy = state.health.is_some_and(|health| {
@@ -279,6 +287,7 @@ impl From<ContainerDetails<BoundedLabels>> for DockerContainer {
             endpoints,
             has_chosen_mac,
             has_ipv6_off,
+            may_route,
         }
     }
 }

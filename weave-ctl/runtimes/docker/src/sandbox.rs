@@ -11,7 +11,11 @@ const NATIVE_RUNTIMES: [&str; 4] = ["crun", "youki", "nvidia", "oci"];
 
 /// Returns whether a container has a capability, by the rules of Docker's `TweakCapabilities`.
 /// `is_default` is true for a capability that Docker grants by default.
-fn has_capability(privileges: &ContainerPrivileges, capability: &str, is_default: bool) -> bool {
+pub(crate) fn has_capability(
+    privileges: &ContainerPrivileges,
+    capability: &str,
+    is_default: bool,
+) -> bool {
     let is_dropped = lists(&privileges.cap_drop, capability);
 
     if lists(&privileges.cap_add, "ALL") {

@@ -24,6 +24,7 @@ use tracing::Instrument as _;
 use utoipa::ToSchema;
 use weave_api_types::v1::schema;
 use weave_container_net::{ContainerError, attach, hosts_file, plugin_pair};
+use weave_host_net::ipv6;
 use weave_netlink::link::{Link, check_name};
 use weave_netlink::routes::Route;
 use weave_netlink::{NetError, Netns, underlay};
@@ -363,6 +364,12 @@ impl AttachTransaction {
         }));
 
         if let Some(ns) = &self.ns
+            && record.container.may_route
+        {
+            let clamped = weave_firewall::segment_size::clamp_forwarded(ns).await;
+            degraded::SEGMENT_SIZE.record(&record.port, clamped);
+        }
+        if let Some(ns) = &self.ns
             && record.options.nameserver
         {
             notes.extend(state.add_nameserver(&record, ns).await);
@@ -410,7 +417,7 @@ impl AttachTransaction {
                 // Rewrite the hosts file before the interface comes up, because a container that is
                 // waiting for its interface may read the file immediately.
                 if record.options.rewrite_hosts {
-                    let addresses = state.complete(&request.addrs);
+                    let addresses = ipv6::complete(state.ipv6_range_of(record), &request.addrs);
                     let files = &record.container.files;
                     match files.rewrite_hosts(&addresses, &record.options.add_hosts) {
                         Err(error) if is_explicit => return Err(error.into()),
@@ -502,6 +509,8 @@ impl AttachTransaction {
             .await
             .into_iter()
             .filter_map(Result::err)
+            // Such a name is in force, and the node saves it later.
+            .filter(|error| !matches!(error, RequestError::NotSaved(_)))
             .map(|error| format!("cannot register {}: {error}", record.container.name))
             .collect()
     }

@@ -380,6 +380,7 @@ impl Endpoints {
         let name = request.name;
         let is_removal = request.is_removal;
 
+        self.control().check_disk().map_err(Error::CannotSave)?;
         let records = self.find(&request.target).await?;
 
         // The container may get a different address in its next run. So if the user names one of

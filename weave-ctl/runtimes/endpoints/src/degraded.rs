@@ -9,6 +9,10 @@ use weave_process::problems::{ContainerFeature, Problem};
 
 use crate::Endpoints;
 
+pub(crate) const SEGMENT_SIZE: ContainerFeature = ContainerFeature {
+    effect: "TCP connections that it routes for an inner network may stall",
+    advice: "install nftables on the host, or give the inner network the MTU of weave",
+};
 pub(crate) const ROLLBACK: ContainerFeature = ContainerFeature {
     effect: "an interface keeps the sources and limits of a 'weave attach' that has failed",
     advice: "repeat 'weave attach' with the settings that the container should have",
@@ -46,6 +50,10 @@ impl Endpoints {
             return Vec::new();
         }
 
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "a notice then names the interface in place of the container"
+        )]
         let links = self.0.nl.links().await.unwrap_or_default();
         let mut groups = BTreeMap::<_, BTreeSet<String>>::new();
 

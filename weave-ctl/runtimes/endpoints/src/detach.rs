@@ -109,7 +109,7 @@ impl EndpointSlot {
         };
 
         let mut gone = state.complete(&before.networks());
-        let kept = state.complete(&after.networks());
+        let kept = state.all_addresses(after);
         gone.retain(|address| !kept.contains(address));
         if !gone.is_empty() || before.sources() != after.sources() {
             let mac = after.interface.mac.unwrap_or_default();

@@ -211,7 +211,7 @@ impl Endpoints {
         self.0
             .select(|record| record.container.is_called(name) && record.container.may_run())
             .into_iter()
-            .flat_map(|record| self.0.complete(&record.networks()))
+            .flat_map(|record| self.0.all_addresses(&record))
             .map(|address| address.ip())
             .collect()
     }
@@ -289,6 +289,18 @@ impl EndpointsState {
         ipv4(addresses)
             .filter_map(|cidr| usable::not_isolated(cidr, self.settings.default_subnet?))
             .collect()
+    }
+
+    /// Returns the range of the IPv6 addresses that the container of a record gets.
+    fn ipv6_range_of(&self, record: &Record) -> Option<Ipv6Range> {
+        self.settings
+            .ipv6
+            .filter(|_| !record.container.has_ipv6_off)
+    }
+
+    /// Returns all addresses of a record's interface, including the implied ones.
+    fn all_addresses(&self, record: &Record) -> Vec<IpNetwork> {
+        ipv6::complete(self.ipv6_range_of(record), &record.networks())
     }
 
     /// Returns the addresses together with the IPv6 addresses that they imply.

@@ -47,7 +47,7 @@ pub(crate) struct PastInterface {
 }
 
 fn now() -> u64 {
-    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+    UNIX_EPOCH.elapsed().map_or(0, |age| age.as_millis() as u64)
 }
 
 fn name_of(workload: &Workload) -> (String, String) {
@@ -134,7 +134,10 @@ impl EndpointsState {
 
     async fn spare(&self, entry: &PastInterface) {
         for cidr in &entry.addresses {
-            // This fails if address allocation is off, in which case there is nothing to reserve.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "without address allocation there is nothing to reserve"
+            )]
             let _ = self.control.node.spare(cidr.addr, entry.time_left()).await;
         }
     }

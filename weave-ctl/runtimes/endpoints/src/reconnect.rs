@@ -14,7 +14,7 @@ pub struct ReconnectPort {
     /// Name of the host end of the container's interface.
     pub port: String,
 }
-operation!(ReconnectPort => ReconnectedPort, Route::post("/v1/endpoints/reconnect", Access::Operator));
+operation!(ReconnectPort => ReconnectedPort, Route::post("/v1/endpoints/reconnect", Access::Root));
 
 /// Port whose rules are in force.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]

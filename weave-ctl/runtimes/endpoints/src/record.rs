@@ -148,6 +148,12 @@ pub struct EndpointContainer {
     /// Whether the user chose the MAC address. Its presence doesn't show that, because Docker always passes
     /// one to the IPAM driver.
     pub has_chosen_mac: bool,
+    /// Whether the user has turned IPv6 off in the container, so that it gets no implied addresses.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_ipv6_off: bool,
+    /// Whether the container may route for an inner network.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub may_route: bool,
     /// Names for WeaveDNS.
     pub dns_names: Vec<String>,
     /// Hosts file and `resolv.conf`.

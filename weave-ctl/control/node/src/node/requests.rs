@@ -201,7 +201,10 @@ impl Node {
                 unless_removed,
             } => self.add_name(time, &owner, scope, addr, &name, unless_removed),
             NodeRequest::RemoveNames(filter) => {
-                self.saving.check()?;
+                // The names of an interface go with it, as its address may pass to another one.
+                if filter.container.is_none() || filter.name.is_some() {
+                    self.saving.check()?;
+                }
                 self.gossip
                     .names(time, |names, out| names.remove(out, &filter));
                 Ok(ReplyTiming::Updated)
@@ -338,7 +341,12 @@ impl Node {
         name: &str,
         unless_removed: bool,
     ) -> Result<ReplyTiming, RequestError> {
-        self.saving.check()?;
+        // Only the names of attached containers come with a scope. They are registered again from
+        // the containers' records, so they don't depend on the disk.
+        if scope.is_none() {
+            self.saving.check()?;
+        }
+
         let scope = scope.or_else(|| {
             if owner.starts_with("weave:") {
                 return None;

@@ -45,6 +45,7 @@ fn request<'a>(ns: &'a Netns, port: &'a str, addrs: &[&str]) -> AttachRequest<'a
         port,
         interface: Interface::default(),
         addrs: addresses(addrs),
+        has_ipv6: true,
         bridge: "weave",
         multicast_route: true,
     }

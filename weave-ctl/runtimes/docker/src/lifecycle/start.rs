@@ -271,7 +271,13 @@ impl StartJob {
         let ns = self
             .mounted_namespace()?
             .context("the network namespace is not visible")?;
-        let ipv6 = self.host.endpoints.settings().ipv6;
+        let has_ipv6_off = self.container.as_ref().is_some_and(|own| own.has_ipv6_off);
+        let ipv6 = self
+            .host
+            .endpoints
+            .settings()
+            .ipv6
+            .filter(|_| !has_ipv6_off);
 
         Ok(plugin_pair::set_up(&ns, &self.link().await?, ipv6).await?)
     }

@@ -797,28 +797,19 @@ impl UpdateJob {
             .map(|sources| record.container.sources = sources);
         ALLOWED_SOURCES.record(&port, allowed);
 
-        let has_warnings = match slot.attach(record.into()).await {
-            Ok(attached) => {
-                let has_warnings = !attached.notes.is_empty();
-                attached.log();
-                has_warnings
-            }
+        match slot.attach(record.into()).await {
+            Ok(attached) => drop(attached.log()),
             // Docker has taken the interface back, and is about to remove it.
             Err(Error::Net(NetError::NotAttached) | Error::Control(RequestError::Stopping)) => {
                 return Ok(());
             }
             Err(error) => return Err(error),
-        };
+        }
 
         let zone = self.endpoints().control().node.zone();
         zone.write().containers.mark_described(&port);
 
-        // A name is registered only once it is saved. Failing makes the tracker repeat this step
-        // until the disk has room.
-        match self.endpoints().control().store.write_failure() {
-            Some(why) if has_warnings => Err(Error::Control(RequestError::NotSaved(why))),
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
     /// Returns the names that WeaveDNS gets for an endpoint.

@@ -93,9 +93,12 @@ impl AttachTransaction {
 
         for address in &outdated {
             // Releasing this address may remove the network's last user, so make sure first that
-            // the network has a current subnet. Ignore errors; the request for a new address
-            // reports them.
+            // the network has a current subnet.
             if let Some(name) = before.network_of(*address) {
+                #[expect(
+                    clippy::let_underscore_must_use,
+                    reason = "the request for a new address reports it"
+                )]
                 let _ = self.slot.state.control.subnet_of(name).await;
             }
         }

@@ -36,6 +36,7 @@ impl EndpointsState {
             port: &record.port,
             interface: record.interface.clone(),
             addrs: record.named_addresses().map(|own| own.cidr).collect(),
+            has_ipv6: !record.container.has_ipv6_off,
             bridge: &self.settings.bridge,
             multicast_route: record.options.multicast_route,
             sources: record.sources().clone(),
@@ -87,7 +88,7 @@ impl EndpointsState {
         former_addresses::allow(&self.nl, &record.port, &former).await?;
         let warnings = self.enforce(record, Some(ns)).await?;
 
-        plugin_pair::set_up(ns, port, self.settings.ipv6).await?;
+        plugin_pair::set_up(ns, port, self.ipv6_range_of(record)).await?;
         former_addresses::add(ns, port, &former).await?;
 
         Ok(warnings)
@@ -99,7 +100,7 @@ impl EndpointsState {
         record: &Record,
         veth: &Link,
     ) -> Result<Vec<String>, Error> {
-        let addresses = self.complete(&record.networks());
+        let addresses = self.all_addresses(record);
         let mac = record.interface.mac.unwrap_or_default();
         let identity = PortIdentity::new(mac, addresses.iter().map(IpNetwork::ip))
             .seen_as(record.interface.substitute_mac)
@@ -166,7 +167,7 @@ impl EndpointsState {
 
     /// Returns what network policy is told about the container of a record.
     async fn labelling(&self, record: &Record, port: &Link) -> Result<Labelling, Error> {
-        let addresses = self.complete(&record.networks());
+        let addresses = self.all_addresses(record);
         let addresses = addresses.iter().map(IpNetwork::ip).collect();
 
         Ok(match record.container.labels.clone() {
