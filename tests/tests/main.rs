@@ -2,6 +2,10 @@
 //! which is linked once.
 //!
 //! All need root, so `cargo test` ignores them and `cargo xtask test` runs them.
+#![allow(
+    clippy::let_underscore_must_use,
+    reason = "a test cleans up as far as it can"
+)]
 #![allow(clippy::unwrap_used)]
 
 mod addresses;

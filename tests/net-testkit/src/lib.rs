@@ -1,5 +1,9 @@
 //! Helpers for the unit tests of the crates in `weave-ctl/kernel`. They create network namespaces,
 //! and inspect them with `ip`, independently of the code under test.
+#![allow(
+    clippy::let_underscore_must_use,
+    reason = "a test cleans up as far as it can"
+)]
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::future::Future;

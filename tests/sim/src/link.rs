@@ -384,6 +384,10 @@ impl<P: Process> World<P> {
             ttl: Some(2),
             ..Header::new(Protocol::Udp, target)
         };
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the datagram is not meant to arrive"
+        )]
         let _ = self.underlay.depart(self.now, node, &header);
     }
 

@@ -15,6 +15,7 @@ thread_local! {
 
 /// Starts to read the log, unless this process has a reader already.
 pub(crate) fn listen() {
+    #[expect(clippy::let_underscore_must_use, reason = "an earlier run has set it")]
     let _ = tracing::subscriber::set_global_default(CloseReasonSubscriber);
 }
 

@@ -1,6 +1,10 @@
 //! Test data and helpers shared by the unit tests of several crates: recorded traffic and outputs
 //! of Weave Net peers, test vectors of the specification, damaged inputs, network namespaces.
 
+#![allow(
+    clippy::let_underscore_must_use,
+    reason = "a test cleans up as far as it can"
+)]
 #![allow(clippy::missing_errors_doc, reason = "any error just fails the test")]
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::missing_panics_doc)]
 

@@ -35,7 +35,7 @@ fn main() -> io::Result<()> {
     let level = if is_release { 9 } else { 1 };
     let mut is_complete = true;
     for name in FILES {
-        #[allow(
+        #[expect(
             clippy::disallowed_methods,
             reason = "a missing file is reported through `is_complete`"
         )]

@@ -55,7 +55,7 @@ pub(super) async fn canonical(text: &str, view: &ClusterView, env: &Env) -> Stri
         return text.to_owned();
     }
 
-    #[allow(
+    #[expect(
         clippy::disallowed_methods,
         reason = "other hosts may still know the name"
     )]
@@ -214,7 +214,7 @@ impl<'a> ClusterNameResolver<'a> {
 
     /// Returns the IDs of this host's containers that a name means; none if the daemon does not
     /// answer promptly.
-    #[allow(
+    #[expect(
         clippy::disallowed_methods,
         reason = "other hosts may still know the name"
     )]

@@ -133,7 +133,7 @@ fn arguments(
     info: &EngineInfo,
     lookup: impl Fn(&str) -> Option<String>,
 ) -> Vec<String> {
-    #[allow(clippy::disallowed_methods, reason = "a nickname is optional")]
+    #[expect(clippy::disallowed_methods, reason = "a nickname is optional")]
     let nickname = std::fs::read_to_string(root.join("etc/hostname")).unwrap_or_default();
     let nickname = [info.name.as_str(), nickname.trim()]
         .into_iter()

@@ -101,7 +101,7 @@ pub async fn add(args: NameArgs<'_>, env: &Env) -> Result<Option<String>, Failur
 /// Warns of a name that WeaveDNS has never had. The removal still succeeds, as it does in Weave
 /// Net.
 async fn warn_if_unknown(name: &str, env: &Env) {
-    #[allow(
+    #[expect(
         clippy::disallowed_methods,
         reason = "the report is only needed for a warning"
     )]

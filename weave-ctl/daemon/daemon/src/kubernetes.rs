@@ -77,7 +77,7 @@ pub(super) async fn run(parts: KubeTaskContext) {
     };
 
     let membership = async {
-        #[allow(
+        #[expect(
             clippy::disallowed_methods,
             reason = "the sender goes only when the daemon stops"
         )]

@@ -166,7 +166,7 @@ fn drop_ended_containers(
     };
     let mut outdated: BTreeSet<_> = ports.iter().flat_map(addresses_of).collect();
     for (key, value) in &old.attached {
-        #[allow(
+        #[expect(
             clippy::disallowed_methods,
             reason = "a damaged record matches no interface, so none is taken for current"
         )]

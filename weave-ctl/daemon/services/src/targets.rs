@@ -148,7 +148,7 @@ impl TargetResolver {
         let mut due = Instant::now();
         loop {
             let found = self.lookup_in_weave_dns(kind, &target.host).await;
-            #[allow(
+            #[expect(
                 clippy::disallowed_methods,
                 reason = "an ambiguous name has no usable answers"
             )]
@@ -231,7 +231,7 @@ impl TargetResolver {
             && strip_domain(host, domain).is_none()
             && self.has_host_keys()
         {
-            #[allow(
+            #[expect(
                 clippy::disallowed_methods,
                 reason = "an ambiguous name has no usable answers"
             )]

@@ -101,6 +101,10 @@ pub(crate) async fn watch_ipv6_addresses(host: Arc<SharedHost>) {
         }
 
         tokio::time::sleep(SHORTEST_PAUSE).await;
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "the time limit only ends the pause"
+        )]
         let _ = tokio::time::timeout(FURTHER_PAUSE, zone.changed()).await;
     }
 }

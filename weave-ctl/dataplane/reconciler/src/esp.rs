@@ -30,17 +30,16 @@ use crate::{Config, Repairs};
 
 /// First version of Linux in which BPF chooses the source address of a VXLAN device's packets
 /// (commit 26101f5ab6bd).
-const MIN_KERNEL_FOR_SOURCE_IP: [u32; 2] = [5, 19];
+const MIN_KERNEL_FOR_SOURCE_IP: procfs::KernelVersion = procfs::KernelVersion {
+    major: 5,
+    minor: 19,
+    patch: 0,
+};
 
 /// Returns whether the VXLAN device will send to `remote` from the address `local`. If not, its
 /// packets would match none of the tunnel's IPsec states.
 fn device_sends_from(local: IpAddr, remote: SocketAddr) -> bool {
-    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let version = release
-        .split('.')
-        .map_while(|part| part.parse::<u32>().ok());
-
-    version.ge(MIN_KERNEL_FOR_SOURCE_IP)
+    procfs::KernelVersion::current().is_ok_and(|version| version >= MIN_KERNEL_FOR_SOURCE_IP)
         || source_of_route(local, remote).is_ok_and(|source| source.ip() == local)
 }
 
@@ -120,10 +119,11 @@ impl EspManager {
 
     /// Returns the addresses and VXLAN ports of all tunnels.
     pub(crate) fn remotes(&self) -> BTreeSet<SocketAddr> {
-        self.tunnels
-            .as_ref()
-            .map(Tunnels::remotes)
-            .unwrap_or_default()
+        match &self.tunnels {
+            Ok(tunnels) => tunnels.remotes(),
+            // This host cannot encrypt on the fast path, and has never made a tunnel.
+            Err(_) => BTreeSet::new(),
+        }
     }
 
     pub(crate) fn has_tunnels(&self) -> bool {

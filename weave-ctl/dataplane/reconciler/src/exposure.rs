@@ -546,8 +546,10 @@ impl Exposure {
         let is_listed = self.rules.lock().await.is_some();
 
         if list.is_empty() && !is_listed {
-            // Ignore the error. The host may have no nftables, which was logged at startup and is
-            // reported by `doctor`.
+            #[expect(
+                clippy::let_underscore_must_use,
+                reason = "`doctor` reports a host without nftables"
+            )]
             let _ = self.apply(&list).await;
         } else if self.has_failed() {
             let what =

@@ -103,6 +103,10 @@ pub fn count() -> usize {
     count
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the kernel may lack a counter, and the sum is only an estimate"
+)]
 fn read_or_empty(path: &str) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }

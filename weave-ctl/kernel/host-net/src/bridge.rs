@@ -323,9 +323,11 @@ pub(crate) async fn ensure_vxlan_for(
             .map(|()| link.clone()),
     };
 
-    if result.is_err() && found.is_none() {
-        // Delete the device that we just created, but report the original error even if that fails.
-        let _ = nl.delete(&link).await;
+    if result.is_err()
+        && found.is_none()
+        && let Err(error) = nl.delete(&link).await
+    {
+        tracing::warn!(%error, name, "cannot delete a device whose setup has failed");
     }
     result.map_err(|error| explain_vxlan_error(error, name, port))
 }

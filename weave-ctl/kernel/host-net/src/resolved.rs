@@ -29,7 +29,7 @@ pub fn is_in_use() -> bool {
 
 /// Returns whether a file has a line that begins with `key`, and contains the word `value`.
 fn has_setting(file: &str, key: &str, value: &str) -> bool {
-    #[allow(
+    #[expect(
         clippy::disallowed_methods,
         reason = "the resolver cannot read the file either"
     )]

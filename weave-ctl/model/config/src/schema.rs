@@ -110,7 +110,7 @@ pub(crate) fn values(matches: &ArgMatches) -> Map<String, Value> {
 }
 
 /// Returns the default of every option, by key.
-#[allow(
+#[expect(
     clippy::disallowed_methods,
     reason = "parsing no arguments cannot fail"
 )]

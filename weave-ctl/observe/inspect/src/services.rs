@@ -65,7 +65,7 @@ impl ClusterView {
         let mut services = self.kubernetes.as_ref()?.services.iter();
         let Service { namespace, .. } = services.find(|service| service.name == text)?;
 
-        #[allow(
+        #[expect(
             clippy::disallowed_methods,
             reason = "an unknown name has no containers"
         )]

@@ -31,7 +31,10 @@ pub fn missing_portmap() -> bool {
 }
 
 fn is_portmap_missing_below(root: &str) -> bool {
-    let config = std::fs::read_to_string(format!("{root}{CONF_DIR}/{CONFIG}")).unwrap_or_default();
+    let Ok(config) = std::fs::read_to_string(format!("{root}{CONF_DIR}/{CONFIG}")) else {
+        // A runtime cannot use a configuration that root cannot read.
+        return false;
+    };
     let plugins: Vec<_> = std::fs::read_dir(format!("{root}{BIN_DIR}"))
         .into_iter()
         .flatten()

@@ -69,7 +69,7 @@ impl InterfaceId {
         let mut id = String::new();
         for first in [10_u64, 0, 0, 0, 0, 0, 0] {
             let count = DIGITS.len() as u64 - first;
-            let index = usize::try_from(number % count + first).unwrap_or_default();
+            let index = (number % count + first) as usize;
             number /= count;
             id.push(DIGITS.get(index).copied().map_or('a', char::from));
         }

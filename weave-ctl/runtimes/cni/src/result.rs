@@ -159,10 +159,13 @@ pub(crate) fn to_pretty_json(value: &Value) -> String {
     let mut text = Vec::new();
     let mut serializer =
         Serializer::with_formatter(&mut text, PrettyFormatter::with_indent(b"    "));
-    // Writing to memory does not fail.
+    #[expect(
+        clippy::let_underscore_must_use,
+        reason = "writing to memory does not fail"
+    )]
     let _ = value.serialize(&mut serializer);
     text.push(b'\n');
-    String::from_utf8(text).unwrap_or_default()
+    String::from_utf8_lossy(&text).into_owned()
 }
 
 /// Address and interface that a runtime reports for CHECK, from an earlier result.

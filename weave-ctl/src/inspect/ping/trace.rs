@@ -195,7 +195,7 @@ impl<'a> ConnectionTrace<'a> {
             servers => Ok(servers.to_vec()),
         };
 
-        #[allow(
+        #[expect(
             clippy::disallowed_methods,
             reason = "the diagnosis goes on without these containers"
         )]
@@ -264,7 +264,7 @@ impl<'a> ConnectionTrace<'a> {
         }
 
         let resolved = self.resolve(client, text).await;
-        #[allow(
+        #[expect(
             clippy::disallowed_methods,
             reason = "the diagnosis goes on without these containers"
         )]
@@ -646,7 +646,7 @@ impl<'a> ConnectionTrace<'a> {
     /// Explains lost packets. Queries the cluster again, because the hosts at both ends may have
     /// noticed the cause only when the packets were sent.
     async fn silence(&self, what: String, ends: [Option<&Host>; 2]) -> PingFault {
-        #[allow(
+        #[expect(
             clippy::disallowed_methods,
             reason = "the diagnosis goes on without these containers"
         )]

@@ -5,7 +5,6 @@
 //! names on 127.0.0.2, and another dnsmasq on 127.0.0.3 is the upstream server of both. dnsperf
 //! runs on the last core.
 
-use std::fmt::Write as _;
 use std::fs;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
@@ -421,7 +420,7 @@ fn table(rows: &[(&str, [Vec<DnsperfSample>; 2])]) -> String {
             .to_owned();
     for (what, samples) in rows {
         for (who, samples) in ["weave", "dnsmasq"].iter().zip(samples) {
-            let _ = writeln!(out, "| {what} | {who} | {} |", cells(samples));
+            out += &format!("| {what} | {who} | {} |\n", cells(samples));
         }
     }
     out.trim_end().to_owned()

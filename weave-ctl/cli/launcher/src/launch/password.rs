@@ -187,7 +187,7 @@ pub(super) fn keep(options: &mut LaunchOptions) -> Result<Option<&'static str>, 
 
 /// Like [`keep`], for a host that has a key or is about to get one. Such a host only needs a
 /// password if it is giving up its key.
-#[allow(
+#[expect(
     clippy::disallowed_methods,
     reason = "with host keys, a lost password does not prevent the launch"
 )]

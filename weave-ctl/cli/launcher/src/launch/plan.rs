@@ -70,7 +70,7 @@ pub(super) fn configure(
     given.entries.extend(args.flags.layer.entries.clone());
     given.entries.remove("token-file");
     let file = config_file::load(&env.config_file);
-    #[allow(
+    #[expect(
         clippy::disallowed_methods,
         reason = "the error is returned below, if the file is needed"
     )]

@@ -112,7 +112,7 @@ impl StartingDaemon {
             DaemonParent::None | DaemonParent::Supervisor { .. } => {
                 let log = options.paths.log();
                 let code = status.code().and_then(|code| u8::try_from(code).ok());
-                #[allow(
+                #[expect(
                     clippy::disallowed_methods,
                     reason = "the failure is reported with or without the log"
                 )]

@@ -296,7 +296,7 @@ fn quoted(word: &str) -> String {
 }
 
 /// Exit status and last log lines of a daemon that did not start.
-#[allow(
+#[expect(
     clippy::disallowed_methods,
     reason = "the failure is reported with or without the log"
 )]

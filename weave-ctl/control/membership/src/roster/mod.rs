@@ -101,7 +101,7 @@ impl RosterStatement {
     /// Returns whether the signed JSON `line` contains exactly this statement, with no unknown
     /// fields.
     fn is_all_of(&self, line: &str) -> bool {
-        #[allow(
+        #[expect(
             clippy::disallowed_methods,
             reason = "a line that is no JSON object equals no statement"
         )]

@@ -251,7 +251,7 @@ fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-#[allow(
+#[expect(
     clippy::disallowed_methods,
     reason = "the API server validates labels, and an object may have none"
 )]

@@ -158,7 +158,7 @@ impl UdpStreamTask {
 
             let can_send = socket.can_send();
             let room = PIPE.min(socket.send_capacity() - socket.send_queue());
-            #[allow(
+            #[expect(
                 clippy::disallowed_methods,
                 reason = "a socket that cannot receive has no data"
             )]

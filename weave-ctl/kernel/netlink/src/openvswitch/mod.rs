@@ -294,7 +294,7 @@ impl OvsClient {
         let by_number = Attributes::of(PORT_NUMBER, number.to_ne_bytes());
         let by_name = Attributes::text(PORT_NAME, name);
 
-        #[allow(
+        #[expect(
             clippy::disallowed_methods,
             reason = "a port that is not found is created, which reports any lasting failure"
         )]

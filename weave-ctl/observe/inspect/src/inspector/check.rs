@@ -90,7 +90,7 @@ impl Inspector {
         }
 
         let peer = view.hosts.get(&address)?.to_string();
-        #[allow(clippy::disallowed_methods, reason = "an unknown target is no service")]
+        #[expect(clippy::disallowed_methods, reason = "an unknown target is no service")]
         let targets = explain::addresses(world, &request.to).unwrap_or_default();
         let forwarded = (self.0.forwarded)();
         let is_service = targets.iter().any(|target| {

@@ -185,7 +185,7 @@ impl Inspector {
             resolutions.clear();
             hint = Some(OTHER_DNS.to_owned());
         } else if local.is_empty() {
-            #[allow(clippy::disallowed_methods, reason = "an unknown target gets no hint")]
+            #[expect(clippy::disallowed_methods, reason = "an unknown target gets no hint")]
             let found = targets.as_deref().unwrap_or_default();
             hint = private_address_hint(world, source, found, &name, request.port.into());
         }

@@ -1,7 +1,5 @@
 //! Table of the control plane's results.
 
-use std::fmt::Write as _;
-
 use serde::Serialize;
 
 /// Row of the table.
@@ -49,9 +47,8 @@ pub fn render(rows: &[Row]) -> String {
             .times_better
             .map(|t| format!("**{t:.1}**"))
             .unwrap_or_default();
-        let _ = writeln!(
-            text,
-            "| {} | {} | {original} | {times} |",
+        text += &format!(
+            "| {} | {} | {original} | {times} |\n",
             row.what,
             format_number(row.ours)
         );
