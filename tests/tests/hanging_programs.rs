@@ -8,13 +8,16 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use weave_tests::engine::{self, Engine};
 use weave_tests::lab::{Lab, Options, Plan};
+use weave_tests::policy::{apply, network_policy};
 use weave_tests::process::{LIMIT, run, wait_for};
 
 /// Stands in for a program while the file `hang` exists beside it, and notes its process ID in
-/// `hanging`. While `refuse` exists, it refuses the rules of WeaveDNS, and creates `refused`.
+/// `hanging`. While `refuse` exists, it refuses the rules of WeaveDNS, and creates `refused`. While
+/// `fail` exists, `nft` refuses everything.
 const WRAPPER: &str = r#"#!/bin/sh
 dir=${0%/*}
 if [ -e "$dir/hang" ]; then echo $$ >>"$dir/hanging"; sleep 300; fi
+if [ -e "$dir/fail" ] && [ "${0##*/}" = nft ]; then exit 1; fi
 if [ -e "$dir/refuse" ]; then
     input=$(cat)
     case $input in *weave-dns*) touch "$dir/refused"; exit 1;; esac
@@ -77,6 +80,33 @@ fn a_failed_installation_of_firewall_rules_is_retried() -> Result<()> {
             host.sh("nft list table ip weave-dns").map(Some)
         })?;
         Ok(())
+    })
+}
+
+/// On a named network, weave learns of the container only after its last chance to refuse it.
+#[test]
+#[ignore = "needs root"]
+fn a_container_that_starts_while_its_rules_fail_is_connected_once_they_work() -> Result<()> {
+    with_wrappers("late-rules", |lab, dir| {
+        let host = lab.host(1)?;
+        let engine = Engine::start(host)?;
+        engine.launch(&[])?;
+        engine.sh("weave-ctl network create shop")?;
+        engine.run("client", "shop")?;
+        let open = serde_json::json!({"ingress": [{}]});
+        apply(host, &[network_policy("web", "web", open)])?;
+
+        fs::write(dir.join("fail"), "")?;
+        engine.run_with("box", &["--net=shop", "--name=web", "--label=app=web"])?;
+        wait_for("the failure in the report", LIMIT, || {
+            let findings = host.weave(&["doctor"])?.stdout;
+            Ok(findings.contains("policy-failing").then_some(()))
+        })?;
+        let ports = host.sh("ip -brief link show master weave up | grep -c ^vethwln")?;
+        ensure!(ports.trim() == "1", "{ports} ports are up");
+
+        fs::remove_file(dir.join("fail"))?;
+        engine.wait_ping("client", "web")
     })
 }
 
@@ -161,6 +191,29 @@ fn the_status_names_a_docker_that_hangs() {
         let named = wait_status(true);
         signal("-CONT")?;
         named.and_then(|()| wait_status(false))
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_doctor_names_a_docker_that_has_left_its_containers_running() {
+    Plan::mesh(1).test("gone-docker", |lab| {
+        let host = lab.host(1)?;
+        let mut engine = Engine::start_with_args(host, &["--live-restore"])?;
+        engine.launch(&[])?;
+        engine.run("web", "weave")?;
+
+        let wait_doctor = |is_named| {
+            wait_for("the findings", LIMIT, || {
+                let findings = host.weave(&["doctor"])?.stdout;
+                Ok((findings.contains("cannot ask Docker") == is_named).then_some(()))
+            })
+        };
+
+        engine.stop_dockerd()?;
+        wait_doctor(true)?;
+        engine.start_dockerd_with(&["--live-restore"])?;
+        wait_doctor(false)
     });
 }
 

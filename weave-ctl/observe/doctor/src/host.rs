@@ -281,14 +281,14 @@ fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
             Finding::note(
                 FindingCode::ChangedByOthers,
                 format!(
-                    "another program has changed or deleted parts of the network, and the daemon has repaired them (repairs so far: {}); most recently {} ago: {}",
+                    "parts of the network were changed or missing, and the daemon has repaired them (repairs so far: {}); most recently {} ago: {}",
                     repairs.counts.values().sum::<u64>(),
                     seconds(repairs.seconds_ago),
                     repairs.latest
                 ),
             )
-            .why("containers are disconnected for a moment each time; the cause is often a network manager or the reload of a firewall, but one such repair is normal after 'weave reset' and 'weave restore'")
-            .run("configure that program to leave weave's interfaces, firewall tables and IPsec states alone: see docs/reference/repair.md"),
+            .why("containers are disconnected for a moment each time; the cause is often a network manager or the reload of a firewall, but one such repair is normal after 'weave reset', 'weave restore' and a crash of the daemon")
+            .run("if another program is the cause, configure it to leave weave's interfaces, firewall tables and IPsec states alone: see docs/reference/repair.md"),
         );
     }
 }

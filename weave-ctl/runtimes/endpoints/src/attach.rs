@@ -200,7 +200,14 @@ impl EndpointSlot {
                 let attaching =
                     AttachTransaction::validate(self, &mut request.record, request.ns.take())
                         .await?;
+                let is_adoption = request.veth.is_some();
                 let attached = attaching.act(request, answer.closed()).await;
+
+                // Docker starts the container whatever becomes of its veth, and makes no other. So
+                // keep the port, which stays down until an update of the container succeeds.
+                if is_adoption && attaching.slot.record().is_some() {
+                    return attached;
+                }
 
                 // Roll back after a failure. That is expected to fail while the node is stopping,
                 // so don't warn then; the next daemon continues from the saved record.

@@ -8,6 +8,7 @@ use tokio::sync::{Notify, oneshot};
 use weave_api_types::Notice;
 use weave_containers::{ContainerId, TrackerEvent};
 use weave_docker_client::events::{self, EngineEvent};
+use weave_endpoints::{Record, Runtime};
 use weave_node::ContainerLife;
 use weave_os::channel::SendOrDiscard as _;
 use weave_process::problems;
@@ -80,6 +81,7 @@ impl EngineFollower {
             EngineEvent::Disconnected => {
                 availability::set_serving(false);
                 self.lifecycle.send(TrackerEvent::EngineDisconnected);
+                self.check_now.notify_one();
             }
         }
     }
@@ -110,32 +112,54 @@ impl EngineFollower {
         mut keeper: Option<WeaveNetworkKeeper>,
         first_check: oneshot::Sender<()>,
     ) {
-        if !self.check(keeper.as_mut()).await {
+        let mut outcome = self.check(keeper.as_mut()).await;
+        if outcome.is_err() {
             self.lifecycle.send(TrackerEvent::EngineAbsent);
         }
 
         first_check.send_or_discard(());
 
         loop {
+            self.report_engine(outcome).await;
+
             tokio::select! {
                 () = self.check_now.notified() => {}
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
-            self.check(keeper.as_mut()).await;
+            outcome = self.check(keeper.as_mut()).await;
         }
     }
 
-    /// Returns whether the engine answers, and brings the network up to date if so.
-    async fn check(&self, keeper: Option<&mut WeaveNetworkKeeper>) -> bool {
-        if network::check(&self.docker).await.is_err() {
-            return false;
+    /// Tells `doctor` that the engine doesn't answer. A stopped engine is a fault only while
+    /// containers of it are attached, as with `live-restore`.
+    async fn report_engine(&self, outcome: Result<(), DockerError>) {
+        const SUBJECT: &str =
+            "cannot ask Docker about its containers, which keep their last known names and rules";
+
+        let is_of_docker = |record: &Record| {
+            (record.runtime == Runtime::Plugin || record.runtime.follows_docker())
+                && !record.port.is_empty()
+        };
+
+        match outcome {
+            Err(DockerError::Unreachable(_))
+                if self.host.endpoints.records(is_of_docker).await.is_empty() =>
+            {
+                problems::end_failure(SUBJECT)
+            }
+            outcome => problems::record_failure(SUBJECT, outcome),
         }
+    }
+
+    /// Checks that the engine answers, and brings the network up to date if so.
+    async fn check(&self, keeper: Option<&mut WeaveNetworkKeeper>) -> Result<(), DockerError> {
+        network::check(&self.docker).await?;
 
         if let Some(keeper) = keeper {
             report(keeper.reconcile().await);
         }
 
-        true
+        Ok(())
     }
 }
 
