@@ -46,12 +46,50 @@ impl DeviceMark {
         }
 
         let action = format!("change the alternative names of {}", link.name);
-        if is_set {
-            nl.add_names(&action, link.index, vec![self.name(link.index)])
-                .await
+        let names = vec![self.name(link.index)];
+        let (changed, errno_if_done) = if is_set {
+            (nl.add_names(&action, link.index, names).await, libc::EEXIST)
         } else {
-            nl.remove_names(&action, link.index, vec![self.name(link.index)])
+            (
+                nl.remove_names(&action, link.index, names).await,
+                libc::ENOENT,
+            )
+        };
+
+        match changed {
+            // Another task has made the same change since `link` was read.
+            Err(error) if error.errno() == Some(errno_if_done) => Ok(()),
+            changed => changed,
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use weave_net_testkit::{ip, new_host};
+
+    use super::*;
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn two_tasks_can_make_the_same_change() {
+        let nl = new_host().await;
+        ip(nl.ns(), "link add port type veth").await;
+
+        for is_set in [true, false] {
+            let stale = nl.link("port").await.unwrap();
+            DeviceMark::Secondary
+                .set(&nl, &stale, is_set)
                 .await
+                .unwrap();
+            DeviceMark::Secondary
+                .set(&nl, &stale, is_set)
+                .await
+                .unwrap();
+
+            let port = nl.link("port").await.unwrap();
+            assert_eq!(port.has_mark(DeviceMark::Secondary), is_set);
         }
     }
 }
