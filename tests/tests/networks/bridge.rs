@@ -311,7 +311,7 @@ fn compare(name: &str, engine_options: &[&str], weave_options: &[&str]) {
         engine.sh(
             "docker network create --subnet 172.22.1.0/24 plain
              weave-ctl network create --subnet 172.22.2.0/24 shop
-             docker network create --driver macvlan --opt parent=eth0 --subnet 198.18.7.0/24 lan",
+             docker network create --driver macvlan --opt parent=eth0 --subnet 198.18.7.0/24 --gateway 198.18.7.1 lan",
         )?;
 
         let mut observed = Vec::new();

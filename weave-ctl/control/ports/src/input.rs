@@ -31,7 +31,7 @@ pub struct PortObservation {
     pub barrier: Option<ClosedPortReason>,
 }
 
-/// What a request says about the container behind a port.
+/// Description of the container behind a port, as a request gives it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Occupant {
     /// The request brings the container's labels.

@@ -35,7 +35,7 @@ struct Attempt {
     plan: VecDeque<Stage>,
 }
 
-/// What is known about a port of the weave bridge.
+/// State of a port of the weave bridge.
 #[derive(Clone, Copy, Default)]
 struct PortState {
     observation: PortObservation,

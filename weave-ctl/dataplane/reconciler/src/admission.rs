@@ -58,7 +58,7 @@ struct AttemptJob {
     confinement: Option<Confinement>,
     /// `None` for a repair, for which nobody waits.
     answer: Option<oneshot::Sender<AdmissionResult>>,
-    /// What was wrong with the port, if the attempt repairs a change by another program.
+    /// Fault of the port, if the attempt repairs a change by another program.
     fault: Option<String>,
     warnings: Vec<String>,
     error: Option<AdmissionError>,

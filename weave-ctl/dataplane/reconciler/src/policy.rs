@@ -265,7 +265,7 @@ impl KernelPolicy {
             .is_none_or(|world| world.has_rules())
     }
 
-    /// Waits until the daemon knows the policy, but at most [`KNOWN_TIMEOUT`]. With lost documents
+    /// Waits until the daemon knows the policy, but only a few seconds. With lost documents
     /// it never does.
     pub async fn known(&self) {
         let mut enforced = self.enforced.subscribe();

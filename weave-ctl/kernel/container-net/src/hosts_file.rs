@@ -152,6 +152,12 @@ impl HostsFileLines {
         }
     }
 
+    /// Returns whether an address has a line.
+    #[must_use]
+    pub fn contains(&self, address: IpAddr) -> bool {
+        self.position(address).is_some()
+    }
+
     fn position(&self, address: IpAddr) -> Option<usize> {
         let start = format!("{address}\t");
         self.0.iter().rposition(|line| line.starts_with(&start))

@@ -1,4 +1,4 @@
-//! What other tasks ask of the owner of the ports, and the ways in which that fails.
+//! Requests to the owner of the ports, and their errors.
 
 use weave_host_net::bandwidth::BandwidthLimits;
 use weave_host_net::identity::PortIdentity;

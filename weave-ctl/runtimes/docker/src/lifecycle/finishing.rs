@@ -138,10 +138,10 @@ fn correct_line(
     address: IpAddr,
     trigger: FinishingTrigger,
 ) {
-    let may_be_missing = container.has_ipv6_off && trigger == FinishingTrigger::Join;
+    let needs_line = trigger == FinishingTrigger::Join || lines.contains(address);
 
     match container.names_in_hosts_file() {
-        Some(names) if may_be_missing => lines.ensure(address, &names),
+        Some(names) if container.has_ipv6_off && needs_line => lines.ensure(address, &names),
         _ => lines.unmap(address),
     }
 }
