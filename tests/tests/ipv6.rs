@@ -422,7 +422,8 @@ fn a_container_that_has_turned_ipv6_off_gets_none() {
         for network in ["shop", "weave", "bridge"] {
             let name = format!("on-{network}");
             let off = "--sysctl=net.ipv6.conf.all.disable_ipv6=1";
-            engine.run_with("box", &["--net", network, "--name", &name, off])?;
+            let hostname = format!("--hostname={name}.weave.local");
+            engine.run_with("box", &["--net", network, "--name", &name, &hostname, off])?;
             if network == "bridge" {
                 engine.attach(&name)?;
             }

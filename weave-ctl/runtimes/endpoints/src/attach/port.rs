@@ -9,10 +9,10 @@ use weave_container_net::attach::{self, AttachRequest};
 use weave_container_net::{docker_veth, former_addresses, plugin_pair};
 use weave_host_net::identity::PortIdentity;
 use weave_host_net::marks::DeviceMark;
-use weave_host_net::pair;
 use weave_host_net::weave_link::WeaveLink;
-use weave_netlink::Netns;
+use weave_host_net::{ipv6, pair};
 use weave_netlink::link::Link;
+use weave_netlink::{Netlink, Netns};
 use weave_node::policy::Labelling;
 use weave_policy::records::Endpoint;
 use weave_reconciler::Admission;
@@ -87,6 +87,11 @@ impl EndpointsState {
         let former: Vec<IpAddr> = record.inherited.iter().map(IpNetwork::ip).collect();
         former_addresses::allow(&self.nl, &record.port, &former).await?;
         let warnings = self.enforce(record, Some(ns)).await?;
+
+        // Docker asks for the addresses before it names the container, and turns IPv6 on for them.
+        if record.container.has_ipv6_off {
+            ipv6::disable(&Netlink::open(ns).await?, &record.interface.name).await?;
+        }
 
         plugin_pair::set_up(ns, port, self.ipv6_range_of(record)).await?;
         former_addresses::add(ns, port, &former).await?;
