@@ -437,6 +437,15 @@ fn a_container_that_has_turned_ipv6_off_gets_none() {
             let addresses = engine.sh(&format!("docker exec {name} ip -o address"))?;
             ensure!(!addresses.contains("inet6"), "{addresses}");
         }
+
+        // A new range renumbers the running containers before the daemon is ready.
+        engine.run("ordinary", "weave")?;
+        engine.sh("weave-ctl options set --ipv6=false && weave-ctl options set --ipv6=true")?;
+        for name in ["ordinary", "on-shop", "on-weave", "on-bridge"] {
+            let addresses = engine.sh(&format!("docker exec {name} ip -o address"))?;
+            let has_ipv6 = addresses.contains("inet6 fd");
+            ensure!(has_ipv6 == (name == "ordinary"), "{name}: {addresses}");
+        }
         Ok(())
     });
 }

@@ -120,12 +120,12 @@ pub(super) async fn rmpeer(args: RmpeerArgs, env: &Env) -> Outcome {
     let mut outcome = Ok(());
 
     for peer in &args.peer {
-        // The report is needed only for the warning, so ignore a failure to get it.
-        let warning = client
-            .report()
-            .await
-            .ok()
-            .and_then(|report| removal_warning(&report, peer));
+        let warning = match client.report().await {
+            Ok(report) => removal_warning(&report, peer),
+            Err(_) => Some(format!(
+                "WARNING: could not check whether {peer} had addresses. See 'weave status ipam'."
+            )),
+        };
 
         if !args.force {
             wait_until_peer_is_down(&client, peer).await;

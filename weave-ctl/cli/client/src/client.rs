@@ -280,11 +280,17 @@ impl DaemonClient {
         }
     }
 
+    /// Returns the control address of the latest daemon, if it is known. [`crate::Env`] has already
+    /// warned of a file that is unreadable.
+    fn launched_address(&self) -> Option<String> {
+        LaunchedOptions::read(&self.run_dir).ok()??.http_addr
+    }
+
     /// Returns the address at which the running daemon listens, if it differs from this client's.
     /// The string is empty if the daemon was launched without a control interface.
     fn other_address(&self) -> Option<String> {
         DaemonLock::holder(&self.run_dir)?;
-        let listens = LaunchedOptions::read(&self.run_dir)?.http_addr?;
+        let listens = self.launched_address()?;
 
         // Compare only the ports, because the daemon may be bound to the wildcard address. A daemon
         // that refuses connections at the right port is probably just restarting.
@@ -402,7 +408,7 @@ impl DaemonClient {
     /// Returns whether the address refers to the local daemon that uses our run directory, rather
     /// than to another daemon that the user has chosen.
     fn is_for_own_daemon(&self) -> bool {
-        let listens = LaunchedOptions::read(&self.run_dir).and_then(|launched| launched.http_addr);
+        let listens = self.launched_address();
         let is_loopback = ["127.0.0.1:", "localhost:", "[::1]:"]
             .iter()
             .any(|host| self.address.starts_with(host));
@@ -512,7 +518,13 @@ impl DaemonClient {
             Ok(reply) if reply.status / 100 == 2 => Ok(reply.body),
             Ok(HttpReply { status: 404, .. }) => Err(Failure::silent(DISABLED)),
             Ok(HttpReply { body, .. }) => Err(Failure::error(body)),
-            Err(error) => Err(Failure::new(error.code(), self.explain(&error))),
+            Err(error) => {
+                let mut text = self.explain(&error);
+                if matches!(error, RequestError::Answer { .. }) {
+                    text += "\nThe request had been sent, and may have taken effect.";
+                }
+                Err(Failure::new(error.code(), text))
+            }
         }
     }
 

@@ -249,8 +249,13 @@ impl Env {
     /// Switches to the control address and bridge that the running daemon was launched with, unless
     /// the user has overridden them with environment variables.
     pub fn follow_daemon(&mut self) {
-        let Some(launched) = LaunchedOptions::read(&self.paths.run_dir) else {
-            return;
+        let launched = match LaunchedOptions::read(&self.paths.run_dir) {
+            Ok(Some(launched)) => launched,
+            Ok(None) => return,
+            Err(error) => {
+                let effect = "assuming the default bridge and control address";
+                return crate::output::note(&format!("WARNING: {error}; {effect}"));
+            }
         };
 
         if self.bridge == BRIDGE {

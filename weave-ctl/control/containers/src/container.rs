@@ -565,6 +565,11 @@ impl ContainerState {
             self.recheck_by(context.now + RECHECK_INTERVAL);
         }
 
+        // No event tells when the engine describes an image again.
+        if container.lacks_image {
+            self.recheck_by(context.now + MAX_RETRY_DELAY);
+        }
+
         // Record this run as restricted only after its interfaces are really closed. Until then,
         // keep the old PID, so that the next inspection tries to close them again.
         if !assessment.needs_closing {

@@ -126,6 +126,8 @@ pub struct RunningContainer {
     /// The engine's directory for this container.
     pub directory: Option<PathBuf>,
     pub image: Option<ImageConfig>,
+    /// Whether its labels grant nothing, because the engine has not described its image.
+    pub lacks_image: bool,
     pub stop: StopSettings,
     /// Whether it is paused, or has a health check that it has not passed.
     pub is_unready: bool,

@@ -423,6 +423,11 @@ impl Allocator {
         Ok(is_taken)
     }
 
+    /// Notes that an address came from [`Self::take_free`] before this allocator was created.
+    pub fn mark_yielding(&mut self, addr: Address) {
+        self.blocks.yielding.insert(addr);
+    }
+
     fn record(&mut self, id: &str, kind: OwnerKind, cidr: Cidr) {
         let id = recorded_id(id, cidr.addr);
         self.owned.add(&id, kind, cidr);

@@ -49,7 +49,7 @@ use weave_types::next_multiple;
 
 pub use events::{
     EnforcementResult, Labelling, PolicyDirectory, PolicyInput, PolicyOutput, PolicyRequest,
-    PolicySnapshot, PolicyView, PortChange,
+    PolicySnapshot, PolicyView, PortChange, UnknownLabels,
 };
 use history::OwnerHistory;
 use members::PolicyMembers;

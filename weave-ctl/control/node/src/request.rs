@@ -72,9 +72,11 @@ pub enum NodeRequest {
         owner: OwnerId,
         addr: Option<Address>,
     },
-    /// Reserves an address without an owner, if it is free in this host's space and its subnet has
-    /// plenty of addresses. [`Reply::Flag`] says whether it was reserved.
+    /// Reserves an address without an owner, if it is free in this host's space, until another
+    /// container needs it. [`Reply::Flag`] says whether it was reserved.
     TakeFree(Cidr),
+    /// Names an address that an earlier daemon has reserved with [`Self::TakeFree`].
+    MarkYielding(Address),
     /// Avoids giving an address to other containers for the given time after its release, unless no
     /// other address is free.
     Spare(Address, Duration),

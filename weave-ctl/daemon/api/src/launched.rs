@@ -22,9 +22,16 @@ pub struct LaunchedOptions {
 impl LaunchedOptions {
     /// Reads the file. Returns `None` if no daemon has become ready since the last boot or `weave
     /// reset`.
-    #[must_use]
-    pub fn read(run_dir: &Path) -> Option<Self> {
-        file::read_json(&run_dir.join(FILE_NAME))
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or damaged.
+    pub fn read(run_dir: &Path) -> io::Result<Option<Self>> {
+        let path = run_dir.join(FILE_NAME);
+
+        file::read_json_if_present(&path).map_err(|error| {
+            let text = format!("cannot read {}: {error}", path.display());
+            io::Error::new(error.kind(), text)
+        })
     }
 
     /// Writes the file.
@@ -38,9 +45,9 @@ impl LaunchedOptions {
     /// Marks the daemon as starting. The bridge of the previous daemon stays in the file.
     ///
     /// # Errors
-    /// Fails if the file cannot be written.
+    /// Fails if the file cannot be read or written.
     pub fn begin(run_dir: &Path) -> io::Result<()> {
-        let before = Self::read(run_dir).filter(|before| before.http_addr.is_some());
+        let before = Self::read(run_dir)?.filter(|before| before.http_addr.is_some());
         let begun = before.map(|before| Self {
             http_addr: None,
             ..before
@@ -58,18 +65,27 @@ mod tests {
     fn options_are_read_as_written() {
         let dir = tempfile::tempdir().unwrap();
         LaunchedOptions::begin(dir.path()).unwrap();
-        assert_eq!(LaunchedOptions::read(dir.path()), None);
+        assert_eq!(LaunchedOptions::read(dir.path()).unwrap(), None);
 
         let launched = LaunchedOptions {
             bridge: "wv".to_owned(),
             http_addr: Some("127.0.0.1:6785".to_owned()),
         };
         launched.write(dir.path()).unwrap();
-        assert_eq!(LaunchedOptions::read(dir.path()), Some(launched));
+        assert_eq!(LaunchedOptions::read(dir.path()).unwrap(), Some(launched));
 
         LaunchedOptions::begin(dir.path()).unwrap();
-        let next = LaunchedOptions::read(dir.path()).unwrap();
+        let next = LaunchedOptions::read(dir.path()).unwrap().unwrap();
         assert_eq!((next.bridge.as_str(), next.http_addr), ("wv", None));
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_damaged_file_is_an_error_that_names_it() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(FILE_NAME), "{").unwrap();
+
+        let error = LaunchedOptions::read(dir.path()).unwrap_err();
+        assert!(error.to_string().contains(FILE_NAME), "{error}");
     }
 }

@@ -155,11 +155,8 @@ impl RepairHistory {
                 .map(|error| format!("{}: {error}", r.fault))
         });
         let texts = [
-            done.as_ref()
-                .map(|text| format!("Repaired what another program had changed: {text}")),
-            failed
-                .as_ref()
-                .map(|text| format!("Cannot repair what another program has changed: {text}")),
+            done.as_ref().map(|text| format!("Repaired: {text}")),
+            failed.as_ref().map(|text| format!("Cannot repair: {text}")),
         ];
 
         self.latest = done.map(|text| (now, text)).or(self.latest.take());

@@ -295,13 +295,21 @@ impl NodeHandle {
     }
 
     /// Marks an address as used without assigning an owner. This only succeeds if the address is
-    /// free in this host's part of the range, and its subnet has plenty of free addresses. Returns
-    /// whether the address was taken.
+    /// free in this host's part of the range. Returns whether the address was taken.
     ///
     /// # Errors
     /// If allocation is disabled, or the disk fails.
     pub async fn take_free(&self, cidr: Cidr) -> Result<bool, RequestError> {
         self.ask_with_retry(|| NodeRequest::TakeFree(cidr)).await
+    }
+
+    /// Names an address from an earlier daemon's [`Self::take_free`], so that a request for it waits
+    /// until it is given up.
+    ///
+    /// # Errors
+    /// If allocation is disabled.
+    pub async fn mark_yielding(&self, addr: Address) -> Result<(), RequestError> {
+        self.ask(NodeRequest::MarkYielding(addr)).await
     }
 
     /// Reserves a released address for `time`. Until then, it is only given to another container if

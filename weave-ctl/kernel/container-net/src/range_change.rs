@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use weave_firewall::multicast;
 use weave_host_net::bridge::is_port;
 use weave_host_net::ipv6;
+use weave_host_net::marks::DeviceMark;
 use weave_host_net::weave_link::WeaveLink;
 use weave_netlink::link::Link;
 use weave_netlink::{NetError, Netlink, Netns, arp};
@@ -74,11 +75,8 @@ impl RangeChange {
             })
             .partition(|address| self.is_old(address.ip()));
 
-        let range = if link.mtu >= ipv6::MIN_MTU {
-            self.new
-        } else {
-            None
-        };
+        let has_ipv6 = link.mtu >= ipv6::MIN_MTU && !port.has_mark(DeviceMark::Ipv6Off);
+        let range = self.new.filter(|_| has_ipv6);
         let all = ipv6::complete(range, &kept);
 
         if let Some(mut identity) = identity {

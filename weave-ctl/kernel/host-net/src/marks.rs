@@ -14,6 +14,8 @@ pub enum DeviceMark {
     Encrypted,
     /// Set on a port whose container has labels.
     Labelled,
+    /// Set on a port whose container has turned IPv6 off, so that a new range leaves it alone.
+    Ipv6Off,
     /// Set on a secondary port: the host end of a container interface that another program has
     /// created, and that weave's network policy filters too.
     Secondary,
@@ -33,6 +35,7 @@ impl DeviceMark {
             Self::Secondary => format!("veth-weave-secondary-{ifindex:x}"),
             Self::Restricted => format!("veth-weave-restricted-{ifindex:x}"),
             Self::Labelled => format!("veth-weave-labelled-{ifindex:x}"),
+            Self::Ipv6Off => format!("veth-weave-ipv6-off-{ifindex:x}"),
         }
     }
 

@@ -31,12 +31,6 @@ impl<T> IfFound<T> for io::Result<T> {
     }
 }
 
-/// Reads and parses a JSON file. Returns `None` if the file is missing, unreadable or invalid.
-#[must_use]
-pub fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
-    serde_json::from_slice(&fs::read(path).ok()?).ok()
-}
-
 /// Reads and parses a JSON file. Returns `None` if the file is missing.
 ///
 /// # Errors
@@ -58,7 +52,7 @@ pub fn read_json_if_present<T: serde::de::DeserializeOwned>(path: &Path) -> io::
 /// let path = Path::new("/run/weave/ports.json");
 /// weave_os::file::replace(path, "[6783, 6784]")?;
 ///
-/// let ports: Option<Vec<u16>> = weave_os::file::read_json(path);
+/// let ports: Option<Vec<u16>> = weave_os::file::read_json_if_present(path)?;
 /// assert_eq!(ports, Some(vec![6783, 6784]));
 /// # Ok::<(), std::io::Error>(())
 /// ```

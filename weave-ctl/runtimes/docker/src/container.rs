@@ -103,8 +103,8 @@ impl DockerContainer {
         Ok(container)
     }
 
-    /// Describes the container for WeaveDNS. `is_ours` returns whether an endpoint is on a network
-    /// that uses one of weave's drivers.
+    /// Describes the container for WeaveDNS, without the names of its project. `is_ours` returns
+    /// whether an endpoint is on a network that uses one of weave's drivers.
     pub(crate) fn as_client(
         &self,
         is_ours: impl Fn(&NetworkEndpoint) -> bool,
@@ -130,9 +130,7 @@ impl DockerContainer {
                 .unwrap_or_default(),
             search: resolver.as_deref().map(SearchList::parse),
             scope: described.scope(),
-            project_names: crate::placement::SavedPlacement::of(self)
-                .map(|placement| placement.names)
-                .unwrap_or_default(),
+            project_names: Default::default(),
             attached: Vec::new(),
             networks: self
                 .endpoints

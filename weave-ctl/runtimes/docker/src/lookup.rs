@@ -121,7 +121,7 @@ pub(crate) async fn with_image(
         Err(failure) => return Err(failure),
     };
 
-    tracing::warn!(
+    tracing::info!(
         error = %why,
         container = %container.name,
         "a container's labels grant nothing, because its image cannot be inspected"

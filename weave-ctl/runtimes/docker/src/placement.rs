@@ -80,7 +80,14 @@ impl SavedPlacement {
     /// the file is unreadable, reports that, and returns a placement that allows no service.
     #[must_use]
     pub fn read(project: &str) -> Option<Self> {
-        let path = directory_of(project)?.join(FILE_NAME);
+        Self::try_read(project).unwrap_or_else(|_| Some(Self::default()))
+    }
+
+    /// Like [`Self::read`], but returns the error that it reports.
+    fn try_read(project: &str) -> io::Result<Option<Self>> {
+        let Some(path) = directory_of(project).map(|directory| directory.join(FILE_NAME)) else {
+            return Ok(None);
+        };
 
         let read = weave_os::file::read_json_if_present(&path);
         let subject = format!(
@@ -89,7 +96,7 @@ impl SavedPlacement {
         );
         problems::record_failure(&subject, read.as_ref().map(drop));
 
-        read.unwrap_or_else(|_| Some(Self::default()))
+        read
     }
 
     /// Returns the placement of a container's project.
@@ -127,6 +134,13 @@ pub(crate) async fn restore_networks(engine: EngineUrl) {
 }
 
 impl DockerContainer {
+    /// Returns the placement of the container's project, if that was set up on this host.
+    pub(crate) fn placement(&self) -> io::Result<Option<SavedPlacement>> {
+        let project = self.labels.get(PROJECT_LABEL);
+
+        project.map_or(Ok(None), |project| SavedPlacement::try_read(project))
+    }
+
     /// Returns the container's service if that is placed elsewhere, or was added to the project
     /// later. Compose starts such a service if it isn't given the host's file, or that file is out
     /// of date.

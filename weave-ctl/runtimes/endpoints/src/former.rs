@@ -23,7 +23,18 @@ impl Endpoints {
     /// Gives up the former addresses in each range that the allocator finds exhausted. Never returns
     /// while the node runs.
     pub(crate) async fn follow_shortages(self) {
-        let mut shortages = self.control().node.shortages();
+        let node = &self.control().node;
+        let mut shortages = node.shortages();
+
+        // The allocator doesn't save which of its addresses are former ones.
+        for record in self.0.select(|record| !record.inherited.is_empty()) {
+            for former in ipv4(&record.inherited).collect::<Vec<_>>() {
+                if let Err(error) = node.mark_yielding(former.addr).await {
+                    tracing::debug!(%error, "the allocator does not know a former address");
+                }
+            }
+        }
+
         loop {
             match shortages.recv().await {
                 Ok(range) => self.give_up_former_addresses(range).await,

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
+use std::process::Stdio;
 
 use serde::de::IgnoredAny;
 use tokio::process::Command;
@@ -20,7 +21,7 @@ use weave_docker_client::{self as api, DockerError, EngineAddress, EngineUrl, Fi
 pub(crate) use self::containers::{ContainerState, ServiceContainer, containers, containers_of};
 pub(crate) use self::images::{Image, architecture, image, tags};
 use crate::networks::{DockerNetwork, OWNER_LABEL, SETTINGS_LABEL};
-use crate::{Failure, Outcome, program};
+use crate::{Failure, Outcome, TIMEOUT};
 
 fn unanswered(error: DockerError) -> Failure {
     failure!(
@@ -51,14 +52,9 @@ pub(crate) fn is_listening() -> bool {
 /// Fails if the user's `docker` command talks to a different engine than the one that weave serves.
 /// This can happen with Docker contexts.
 pub(crate) async fn check_is_served() -> Outcome {
-    let mut command = Command::new("docker");
-    command.args(["info", "--format", "{{.ID}} {{.SecurityOptions}}"]);
-
-    // Compose can be installed without the `docker` command. If the command cannot reach its
-    // engine, Compose can't either, and says so itself.
-    let described = program::output(command).await;
-    let described = described.map_or_else(|_| String::new(), |output| output.text);
-    let (id, security) = described.split_once(' ').unwrap_or_default();
+    let described = engine_of_command().await;
+    let text = described.as_deref().unwrap_or("");
+    let (id, security) = text.split_once(' ').unwrap_or_default();
 
     if security.contains("name=rootless") {
         bail!(
@@ -74,7 +70,27 @@ pub(crate) async fn check_is_served() -> Outcome {
         );
     }
 
-    Ok(())
+    described.map(drop)
+}
+
+/// Returns the ID and the security options of the engine that the `docker` command uses. The text is
+/// empty without that command, which Compose does not need.
+async fn engine_of_command() -> Result<String, Failure> {
+    let mut command = Command::new("docker");
+    command.args(["info", "--format", "{{.ID}} {{.SecurityOptions}}"]);
+    command.stdin(Stdio::null()).kill_on_drop(true);
+
+    let why = match tokio::time::timeout(TIMEOUT, command.output()).await {
+        Ok(Ok(output)) if output.status.success() => {
+            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+        }
+        Ok(Err(error)) if error.kind() == ErrorKind::NotFound => return Ok(String::new()),
+        Ok(Ok(output)) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => format!("no answer within {} s", TIMEOUT.as_secs()),
+    };
+
+    bail!("'docker info' fails: {why}\nCheck DOCKER_HOST and 'docker context ls'.")
 }
 
 /// Returns the label of everything that belongs to a project, as `KEY=VALUE`.

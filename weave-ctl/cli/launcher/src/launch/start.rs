@@ -571,7 +571,10 @@ async fn warn_of_lost_data(options: &LaunchOptions) -> Outcome {
 
 /// Refuses a different bridge name while the bridge of the last launch still exists.
 async fn check_bridge(options: &LaunchOptions) -> Outcome {
-    let before = LaunchedOptions::read(&options.paths.run_dir).map(|launched| launched.bridge);
+    let launched = LaunchedOptions::read(&options.paths.run_dir).map_err(|error| {
+        failure!("{error}\nRemove that file, and launch with the same bridge as last time.")
+    })?;
+    let before = launched.map(|launched| launched.bridge);
     let Some(before) = before.filter(|before| *before != options.config.weave_bridge) else {
         return Ok(());
     };

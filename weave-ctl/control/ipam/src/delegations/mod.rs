@@ -175,6 +175,11 @@ impl Delegations {
                     assignments,
                 };
                 delegations.records.insert(key_of(digest), stored);
+            } else {
+                tracing::warn!(
+                    arrival,
+                    "a saved delegation of addresses is damaged; waiting for a peer's copy"
+                );
             }
         }
 

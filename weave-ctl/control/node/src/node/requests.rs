@@ -139,6 +139,12 @@ impl Node {
             NodeRequest::TakeFree(cidr) => {
                 self.use_allocator(time, |allocator, _| allocator.take_free(cidr))
             }
+            NodeRequest::MarkYielding(addr) => {
+                self.with_addresses(time, |addresses, _| {
+                    addresses.allocator_mut().mark_yielding(addr)
+                })?;
+                Ok(ReplyTiming::Now(().into()))
+            }
             NodeRequest::Spare(addr, span) => {
                 self.with_addresses(time, |addresses, _| {
                     addresses.allocator_mut().spare(time.now, addr, span)

@@ -118,10 +118,28 @@ pub enum Labelling {
     Known(Endpoint),
     /// The container is unknown, for the given reason. The port keeps its current labels, and
     /// policies block it if it has none.
-    Unknown(&'static str),
+    Unknown(UnknownLabels),
     /// Only the container's addresses are known. If the port has no labels yet, it takes those of
     /// the Kubernetes pod that has one of these addresses.
     PodAt(Vec<IpAddr>),
+}
+
+/// Reason why the labels of a container are unknown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum UnknownLabels {
+    /// The port is marked as labelled, but has no record.
+    #[error(
+        "they were lost with the data directory; attach the container again with its --label and --namespace"
+    )]
+    Lost,
+    /// No runtime has described the container yet.
+    #[error(
+        "Docker has not described its container; if it is not one of Docker's, attach it again with its --label"
+    )]
+    NotDescribed,
+    /// The API server lists no pod with one of the container's addresses.
+    #[error("no pod has its address")]
+    NoPod,
 }
 
 /// Request about network policy. Unless a variant says otherwise, the reply is a list of warnings,

@@ -8,7 +8,7 @@ use weave_api_types::v1::policy::OverriddenFile;
 use weave_policy::records::PublishedDocument;
 use weave_types::name::PeerName;
 
-use super::{Labelling, ONLY_KUBECTL, Policy, PolicyContext, PolicyView};
+use super::{Labelling, ONLY_KUBECTL, Policy, PolicyContext, PolicyView, UnknownLabels};
 
 impl Policy {
     /// Returns the report without the kernel's counters; `None` while network policy is not in use.
@@ -95,7 +95,7 @@ impl Policy {
 
         if self.last.world.closes_unknown() {
             problems.extend(self.ports.unlabelled().map(|(_, name, labelling)| {
-                let why = if let Labelling::Unknown(why) = labelling { why } else { "no pod has its address" };
+                let why = if let Labelling::Unknown(why) = labelling { why } else { &UnknownLabels::NoPod };
                 format!("traffic of the container on interface {name} is denied, because its labels are unknown: {why}")
             }));
         }

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use weave_netlink::TcDirection;
 use weave_os::file::IfFound as _;
 
-use aya::programs::links::{FdLink, LinkError, PinnedLink};
+use aya::programs::links::{FdLink, Link as _, LinkError, PinnedLink};
 use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttach, TcHandle};
 use aya::programs::{LinkOrder, ProgramError, SchedClassifier, TcAttachType, TcError};
 
@@ -362,18 +362,26 @@ pub(crate) fn detach(bpf_dir: &Path, hook: Hook, interface: &str, ifindex: u32) 
 
 /// Removes the clsact filter of `hook`, if there is one.
 pub(crate) fn remove_filter_of(hook: Hook, interface: &str) {
-    let Ok(interface) = CString::new(interface) else {
+    let Ok(name) = CString::new(interface) else {
         return;
     };
 
-    // Dropping the link deletes the filter.
-    drop(SchedClassifierLink::attached(
-        &interface,
-        hook.attach_type().into(),
-        hook.priority(),
-        HANDLE,
-        None,
-    ));
+    let parent = hook.attach_type().into();
+    let detached = SchedClassifierLink::attached(&name, parent, hook.priority(), HANDLE, None)
+        .map_err(ProgramError::from)
+        .and_then(SchedClassifierLink::detach);
+
+    let Err(error) = detached else { return };
+    let errno = match &error {
+        ProgramError::IOError(error) => error.raw_os_error(),
+        ProgramError::NetlinkError(error) => error.raw_os_error(),
+        _ => None,
+    };
+
+    // The kernel answers EINVAL for an interface without the qdisc.
+    if !matches!(errno, Some(libc::ENOENT | libc::ENODEV | libc::EINVAL)) {
+        tracing::warn!(%error, interface, "cannot remove a BPF filter");
+    }
 }
 
 /// Returns whether the program is attached to an interface by a link, or `None` if the kernel does

@@ -152,6 +152,9 @@ pub(crate) enum PluginRefusal {
         "{0}. If 'weave ls' shows a container with this address, remove that one first, or choose another address"
     )]
     Unclaimed(weave_endpoints::Error),
+    /// Docker repeats a call whose connection has broken, but without its body.
+    #[error("weave has restarted during this request; try again {UNAVAILABLE_CODE}")]
+    Interrupted,
     #[error("Unable to decode JSON payload: {0}")]
     Json(#[from] serde_json::Error),
     #[error(transparent)]
@@ -174,6 +177,7 @@ impl PluginRefusal {
             self,
             Self::NotRunning
                 | Self::TimedOut
+                | Self::Interrupted
                 | Self::Undescribed
                 | Self::Backlog(_)
                 | Self::NotNow(_)

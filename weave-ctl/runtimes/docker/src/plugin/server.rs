@@ -134,7 +134,11 @@ pub fn router<B: PluginBackend>(
         );
 
         let plugin = plugin();
-        let result = call_in_time(&plugin, &driver, path, body).await;
+        let has_body = !body.is_empty();
+        let result = match call_in_time(&plugin, &driver, path, body).await {
+            Err(PluginRefusal::Json(_)) if !has_body => Err(PluginRefusal::Interrupted),
+            result => result,
+        };
         let response = into_http_response(&plugin, path, result);
 
         // Close the connection after each call. If the daemon hangs later, Docker's next call then

@@ -13,17 +13,13 @@ use weave_host_net::weave_link::WeaveLink;
 use weave_host_net::{ipv6, pair};
 use weave_netlink::link::Link;
 use weave_netlink::{Netlink, Netns};
-use weave_node::policy::Labelling;
+use weave_node::policy::{Labelling, UnknownLabels};
 use weave_policy::records::Endpoint;
 use weave_reconciler::Admission;
 use weave_types::address::IpNetwork;
 use weave_types::name::local_unicast;
 
 use crate::{EndpointsState, Error, Record, Runtime};
-
-/// Reasons why the labels of a container are unknown.
-const LABELS_LOST: &str = "they were lost with the data directory; attach the container again with its --label and --namespace";
-const NOT_DESCRIBED: &str = "Docker has not described its container; if it is not one of Docker's, attach it again with its --label";
 
 impl EndpointsState {
     pub(super) fn attach_request<'a>(
@@ -148,9 +144,14 @@ impl EndpointsState {
     ) -> Result<Vec<String>, Error> {
         let labelling = self.labelling(record, port).await?;
         let mut warnings = Vec::new();
-        if labelling == Labelling::Unknown(LABELS_LOST) {
-            warnings.push(format!("the container's labels are unknown: {LABELS_LOST}"));
+        if let Labelling::Unknown(why @ UnknownLabels::Lost) = labelling {
+            warnings.push(format!("the container's labels are unknown: {why}"));
         }
+
+        let has_ipv6_off = record.container.has_ipv6_off;
+        DeviceMark::Ipv6Off
+            .set(&self.nl, port, has_ipv6_off)
+            .await?;
 
         // Docker's plugin creates its pair before it learns of the container, and gets the call
         // `Join` before that container receives the other end.
@@ -188,9 +189,9 @@ impl EndpointsState {
                     ..labels
                 })
             }
-            None if port.has_mark(DeviceMark::Labelled) => Labelling::Unknown(LABELS_LOST),
+            None if port.has_mark(DeviceMark::Labelled) => Labelling::Unknown(UnknownLabels::Lost),
             None if self.settings.is_kubernetes => Labelling::PodAt(addresses),
-            None => Labelling::Unknown(NOT_DESCRIBED),
+            None => Labelling::Unknown(UnknownLabels::NotDescribed),
         })
     }
 }

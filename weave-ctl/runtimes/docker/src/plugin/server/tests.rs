@@ -316,13 +316,22 @@ async fn invalid_requests_are_refused() {
             "{path} {body}"
         );
     }
+}
 
-    let (status, text) = send_request(&router, "/NetworkDriver.Join", "").await;
-    assert_eq!(status, 400);
-    assert!(
-        text.starts_with("Unable to decode JSON payload: "),
-        "{text}"
-    );
+#[tokio::test]
+async fn a_call_that_docker_repeats_without_its_body_is_refused_as_temporary() {
+    let driver = NetworkDriver {
+        name: "weavemesh".to_owned(),
+        scope: DriverScope::Local,
+        ipam: Some(IpamDriver::Mesh),
+    };
+    let router = router(plugin(RecordingBackend::default()), driver);
+
+    for path in ["/NetworkDriver.Join", "/IpamDriver.RequestAddress"] {
+        let (status, text) = send_request(&router, path, "").await;
+        assert_eq!(status, 500, "{path}");
+        assert!(text.contains("[weave-unavailable]"), "{path}: {text}");
+    }
 }
 
 #[tokio::test]
