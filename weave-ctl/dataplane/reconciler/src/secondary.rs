@@ -53,6 +53,8 @@ pub(crate) struct SecondaryPorts {
     found: OtherInterfaces,
     /// Interfaces as last reported to the node.
     told: OtherInterfaces,
+    /// Whether a notification has concerned the ports since the node was last told.
+    has_news: bool,
     next_listing: Now,
     dns: Option<DnsServerHandle>,
     /// For containers that may send from extra networks, the parts of those networks that nobody
@@ -124,7 +126,7 @@ impl SecondaryPorts {
         self.try_tell(host).await
     }
 
-    /// Handles a notification about any device.
+    /// Handles a notification about any device. [`Self::tell_news`] must follow.
     pub(crate) async fn on_change(
         &mut self,
         host: &SharedHost,
@@ -135,7 +137,7 @@ impl SecondaryPorts {
             // Update the mark here, because if the container's weave interface is gone, no listing
             // will find this port again.
             info.was_restricted = link.has_mark(DeviceMark::Restricted);
-            self.tell(host).await;
+            self.has_news = true;
         }
 
         let Some(nsid) = link.peer_nsid else {
@@ -154,8 +156,16 @@ impl SecondaryPorts {
             self.list(host, overlays, nsid).await?;
         }
 
-        self.tell(host).await;
+        self.has_news = true;
         Ok(())
+    }
+
+    /// Tells the node what has followed from notifications. That takes time for each port, so call
+    /// it once for all that were waiting.
+    pub(crate) async fn tell_news(&mut self, host: &SharedHost) {
+        if self.has_news {
+            self.tell(host).await;
+        }
     }
 
     /// Returns whether a device is an adopted port whose container-side interface has been found.
@@ -186,10 +196,10 @@ impl SecondaryPorts {
         Ok(())
     }
 
-    /// Handles the deletion of any device.
-    pub(crate) async fn on_deleted(&mut self, host: &SharedHost, ifindex: u32) {
+    /// Handles the deletion of any device. [`Self::tell_news`] must follow.
+    pub(crate) fn on_deleted(&mut self, ifindex: u32) {
         self.found.ports.remove(&ifindex);
-        self.tell(host).await;
+        self.has_news = true;
     }
 
     /// Compares the ports with `links`, which are all devices of the host.
@@ -256,7 +266,8 @@ impl SecondaryPorts {
         unless_gone(host.nl.remove_filters(port, remove).await)?;
         unless_gone(secondary::release(&host.nl, port).await)?;
 
-        self.on_deleted(host, port.index).await;
+        self.on_deleted(port.index);
+        self.tell(host).await;
         Ok(())
     }
 
@@ -335,16 +346,11 @@ impl SecondaryPorts {
     }
 
     /// Gives each port the identity of its container's weave ports.
-    async fn apply_owners(&mut self, host: &SharedHost) -> Result<(), NetError> {
+    async fn apply_owners(&mut self, host: &SharedHost, links: &[Link]) {
         self.allowed
             .retain(|ifindex, _| self.found.ports.contains_key(ifindex));
 
-        let links = if self.found.ports.is_empty() {
-            Vec::new()
-        } else {
-            host.nl.links().await?
-        };
-        let owners = PortOwners::new(&links, &self.found);
+        let owners = PortOwners::new(links, &self.found);
 
         if let Some(dns) = &self.dns {
             dns.set_secondary_clients(owners.dns_clients());
@@ -371,8 +377,6 @@ impl SecondaryPorts {
                 SOURCE_CHECK.record_at(port.link.index, limited);
             }
         }
-
-        Ok(())
     }
 
     /// Like [`Self::try_tell`], but leaves a failure to the next reconciliation.
@@ -384,9 +388,18 @@ impl SecondaryPorts {
 
     /// Tells the node of the ports, which opens them, once their sources and the firewall are right.
     async fn try_tell(&mut self, host: &SharedHost) -> Result<(), NetError> {
-        self.apply_owners(host).await?;
-        if bridges(&self.told) != bridges(&self.found) {
-            host.firewall.adapt(&host.nl.links().await?);
+        self.has_news = false;
+
+        let has_other_ports = bridges(&self.told) != bridges(&self.found);
+        let links = if self.found.ports.is_empty() && !has_other_ports {
+            Vec::new()
+        } else {
+            host.nl.links().await?
+        };
+
+        self.apply_owners(host, &links).await;
+        if has_other_ports {
+            host.firewall.adapt(&links);
         }
 
         if self.told != self.found {

@@ -531,6 +531,8 @@ impl Worker {
             };
             self.on_change(change?).await;
         }
+
+        self.secondary.tell_news(&self.host).await;
         Ok(())
     }
 
@@ -564,7 +566,7 @@ impl Worker {
             KernelChange::LinkDeleted(link) => {
                 let is_part_of_gateway = link.is_gateway() || named_bridge::is_link(&link);
                 let Link { index, name, .. } = *link;
-                self.secondary.on_deleted(host, index).await;
+                self.secondary.on_deleted(index);
                 is_broken = self.ports.on_deleted(host, overlays, index, &name).await
                     || is_part_of_gateway
                     || self.devices.is_ours(host, overlays, index, &name);

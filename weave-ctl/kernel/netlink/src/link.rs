@@ -3,6 +3,7 @@
 //! A [`Link`] is a snapshot of one device. The methods that this module adds to [`Netlink`] read
 //! and change devices and their addresses.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
@@ -304,7 +305,8 @@ impl Netlink {
         self.links_where(|_| true).await
     }
 
-    /// Returns the devices for which `is_selected` returns true.
+    /// Returns the devices for which `is_selected` returns true. Of a pair it may consider only the
+    /// index, the name, the address and the bridge, whose changes the kernel always announces.
     ///
     /// # Errors
     /// If the devices cannot be listed.
@@ -370,13 +372,26 @@ impl Netlink {
     /// # Errors
     /// If the devices cannot be listed, or the ID of the namespace cannot be looked up.
     pub async fn links_into(&self, ns: &crate::Netns) -> Result<Vec<Link>, NetError> {
-        // The kernel assigns an ID to a peer's namespace only when the device is read. List the
-        // devices first, so that `nsid_of` finds an ID.
-        self.links_where(|_| false).await?;
-        match self.nsid_of(ns).await? {
-            Some(nsid) => self.links_where(|link| link.peer_nsid == Some(nsid)).await,
-            None => Ok(Vec::new()),
+        let mut nsid = self.nsid_of(ns).await?;
+        if nsid.is_none() {
+            // The kernel assigns an ID to a peer's namespace only when the device is read.
+            self.dump_links().await?;
+            nsid = self.nsid_of(ns).await?;
         }
+        let Some(nsid) = nsid else {
+            return Ok(Vec::new());
+        };
+
+        // Start from the container, which has far fewer devices than its host.
+        let inside = self.links_in(nsid).await?;
+        let peers: BTreeSet<u32> = inside.iter().filter_map(|link| link.peer).collect();
+
+        let mut ends = Vec::new();
+        for index in peers {
+            let end = self.link_by_index(index).await?;
+            ends.extend(end.filter(|end| end.peer_nsid == Some(nsid)));
+        }
+        Ok(ends)
     }
 
     /// Returns the IPv4 addresses of a device, oldest first.

@@ -18,8 +18,8 @@ use crate::{NetError, Netlink, raw_netlink};
 /// How long the cache is trusted before all devices are read again, in case the kernel omitted a
 /// notification.
 const MAX_AGE: Duration = Duration::from_secs(60);
-/// If more devices than this are stale, one full dump is faster than a request for each device.
-const MAX_REQUESTS: usize = 32;
+/// Number of devices that a dump reads in the time of a request for one.
+const DUMP_ADVANTAGE: usize = 3;
 /// Number of bytes to read from a notification. They end with the device's index, `ifi_index`.
 const HEAD_LEN: usize = 24;
 
@@ -36,9 +36,10 @@ pub(crate) struct LinkTable {
 }
 
 /// Returns whether the kernel's notifications are enough to keep this device up to date. The kernel
-/// sends none for a device that is down, or when the other end of a pair moves into a container.
+/// sends none when the other end of a pair moves into a container, and for a device that is down
+/// only those about its name, its address and its bridge.
 fn is_reported(link: &Link) -> bool {
-    link.up && (!link.is_pair() || (link.running && link.peer_nsid.is_some()))
+    link.up && (!link.is_pair() || link.peer_nsid.is_some())
 }
 
 impl LinkTable {
@@ -71,10 +72,11 @@ impl LinkTable {
         is_selected: impl Fn(&Link) -> bool,
     ) -> Result<Vec<Link>, NetError> {
         self.read_notifications();
-        self.invalidate(|link| !is_reported(link));
+        // Docker may be starting hundreds of containers, so read only the pairs that are asked for.
+        self.invalidate(|link| !is_reported(link) && (!link.is_pair() || is_selected(link)));
 
-        if self.stale.len() > MAX_REQUESTS || self.dumped_at.is_none_or(|at| at.elapsed() > MAX_AGE)
-        {
+        let is_dump_faster = self.stale.len() * DUMP_ADVANTAGE > self.by_index.len();
+        if is_dump_faster || self.dumped_at.is_none_or(|at| at.elapsed() > MAX_AGE) {
             let all = nl.dump_links().await?;
             self.by_index = all.into_iter().map(|link| (link.index, link)).collect();
             self.stale.clear();
@@ -123,6 +125,10 @@ impl LinkTable {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::os::fd::{AsFd as _, AsRawFd as _};
+
+    use netlink_packet_route::link::LinkAttribute;
+
     use super::*;
     use crate::testing::{ip, new_host};
 
@@ -160,6 +166,7 @@ mod tests {
             "link add near type veth peer name far",
             "link set near master br0 up",
             "link set near mtu 1300",
+            "link set far alias down",
             "link del far",
         ] {
             ip(nl.ns(), step).await;
@@ -173,5 +180,32 @@ mod tests {
         }
         ip(nl.ns(), "link add late type bridge").await;
         assert_matches_dump(&nl, "an overflow").await;
+    }
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn a_pair_that_is_down_is_found_by_its_bridge_and_by_its_container() {
+        let nl = new_host().await.with_link_table().await.unwrap();
+        let container = new_host().await;
+        ip(nl.ns(), "link add br0 type bridge").await;
+        // With so many other devices, the table reads the changed ones singly.
+        for number in 0..16 {
+            ip(nl.ns(), &format!("link add other{number} up type bridge")).await;
+        }
+        ip(nl.ns(), "link add near type veth peer name far").await;
+        let bridge = nl.link("br0").await.unwrap().index;
+        assert_eq!(nl.ports(bridge).await.unwrap(), []);
+        assert_eq!(nl.links_into(container.ns()).await.unwrap(), []);
+
+        ip(nl.ns(), "link set near master br0").await;
+        nl.ports(bridge).await.unwrap();
+        ip(nl.ns(), "link set near alias unannounced").await;
+        let far = nl.link("far").await.unwrap();
+        let destination = LinkAttribute::NetNsFd(container.ns().as_fd().as_raw_fd());
+        nl.set("move it", far.index, destination).await.unwrap();
+
+        let ports = nl.ports(bridge).await.unwrap();
+        assert_eq!(ports[0].alias.as_deref(), Some("unannounced"));
+        assert_eq!(nl.links_into(container.ns()).await.unwrap(), ports);
     }
 }

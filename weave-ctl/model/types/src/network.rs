@@ -384,13 +384,17 @@ impl Networks {
     /// are not checked.
     #[must_use]
     pub fn admits(&self, subnet: Cidr) -> bool {
+        if self.is_in_pool(subnet) {
+            return true;
+        }
+
         let covers_pool = self.pool.is_some_and(|pool| subnet.includes(pool));
         let is_usable = subnet.prefix_len >= 8
             && subnet.addr < UNICAST.end
             && !subnet.overlaps(LINK_LOCAL)
             && usable::subnet(subnet.into()).is_ok();
 
-        self.is_in_pool(subnet) || (self.is_external(subnet) && !covers_pool && is_usable)
+        self.is_external(subnet) && !covers_pool && is_usable
     }
 
     /// Returns the [`pool`] of this host.

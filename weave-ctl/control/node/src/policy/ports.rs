@@ -285,13 +285,13 @@ impl LabelledPorts {
             .map(|(ifindex, _)| *ifindex)
     }
 
-    /// Returns the interface index of the latest port with labels that leads into a network
-    /// namespace.
-    pub(super) fn labelled_in(&self, netns_id: i32) -> Option<u32> {
-        self.by_index
-            .iter()
-            .rfind(|(_, port)| port.info.netns_id == Some(netns_id) && port.endpoint.is_some())
-            .map(|(ifindex, _)| *ifindex)
+    /// Returns the interface index of the latest port with labels in each network namespace, by the
+    /// ID of that namespace.
+    pub(super) fn labelled_by_namespace(&self) -> BTreeMap<i32, u32> {
+        self.iter()
+            .filter(|(_, port)| port.endpoint.is_some())
+            .filter_map(|(ifindex, port)| Some((port.info.netns_id?, ifindex)))
+            .collect()
     }
 
     /// Returns the container that has an address.

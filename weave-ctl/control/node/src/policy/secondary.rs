@@ -40,18 +40,28 @@ impl OtherInterfaces {
 }
 
 impl Policy {
-    /// Returns the port on the weave bridge from which a secondary port inherits its labels.
-    fn primary_of(&self, info: &PortInfo, secondary: &SecondaryPort) -> Option<u32> {
-        let told = secondary
-            .primary
-            .filter(|ifindex| self.ports.get(*ifindex).is_some());
-        told.or_else(|| self.ports.labelled_in(info.netns_id?))
+    /// Returns the port on the weave bridge from which each secondary port inherits its labels.
+    fn primaries(&self) -> BTreeMap<u32, u32> {
+        let labelled = self.ports.labelled_by_namespace();
+
+        let ports = self.others.ports.iter();
+        ports
+            .filter_map(|(ifindex, (info, secondary))| {
+                let told = secondary
+                    .primary
+                    .filter(|primary| self.ports.get(*primary).is_some());
+                let primary = told.or_else(|| labelled.get(&info.netns_id?).copied())?;
+                Some((*ifindex, primary))
+            })
+            .collect()
     }
 
     /// Adds the secondary ports to a snapshot that has all other ports.
     pub(super) fn add_secondary_ports(&self, world: &mut World) {
+        let primaries = self.primaries();
+
         for (ifindex, (info, secondary)) in &self.others.ports {
-            let primary = self.primary_of(info, secondary);
+            let primary = primaries.get(ifindex).copied();
             let holder = primary.and_then(|primary| self.enforced_owner(primary));
             let addresses = info
                 .sender
@@ -92,10 +102,12 @@ impl Policy {
             .iter()
             .map(|(_, port)| port.info.clone())
             .collect();
-        for (info, secondary) in self.others.ports.values() {
-            let primary = self
-                .primary_of(info, secondary)
-                .and_then(|ifindex| self.ports.get(ifindex));
+        let primaries = self.primaries();
+
+        for (ifindex, (info, _)) in &self.others.ports {
+            let primary = primaries
+                .get(ifindex)
+                .and_then(|primary| self.ports.get(*primary));
             let sender = primary.and_then(|port| port.info.sender.as_ref());
 
             let mut info = info.clone();

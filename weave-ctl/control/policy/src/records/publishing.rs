@@ -200,9 +200,14 @@ impl PolicyRecords {
         for (number, endpoint) in endpoints {
             buckets[usize::from(bucket_of(number))].push(endpoint);
         }
-        buckets.iter_mut().for_each(truncate_to_fit);
 
-        let changed = (0..).zip(buckets).filter_map(|(bucket, endpoints)| {
+        let changed = (0..).zip(buckets).filter_map(|(bucket, mut endpoints)| {
+            // Measuring a bucket means encoding it, and one that has been published fits.
+            let known = self.entries.get(&bucket_key(self.own, bucket));
+            if known.is_none_or(|known| known.endpoints() != endpoints) {
+                truncate_to_fit(&mut endpoints);
+            }
+
             let forwards = self.forwards && bucket == 0;
             let has_any = forwards || !endpoints.is_empty();
             let run = if has_any { self.run } else { 0 };
@@ -213,7 +218,6 @@ impl PolicyRecords {
                 forwards,
             };
 
-            let known = self.entries.get(&content.key(self.own));
             let is_due = known.map_or(has_any, |CheckedRecord { record, signer, .. }| {
                 let is_unsigned = signer.is_none() && self.credentials.is_some();
                 record.content != content

@@ -29,11 +29,18 @@ pub(super) struct OwnedPort<'a> {
 }
 
 impl<'a> PortOwners<'a> {
-    /// `links` are all devices of the host.
+    /// `links` include the weave ports and the secondary ports.
     pub(super) fn new(links: &'a [Link], found: &OtherInterfaces) -> Self {
-        let weave_ports: Vec<&Link> = links.iter().filter(|link| is_port(&link.name)).collect();
-        let mut ports = Vec::new();
+        let mut by_index = BTreeMap::new();
+        let mut by_namespace = BTreeMap::<i32, Vec<&Link>>::new();
+        for port in links.iter().filter(|link| is_port(&link.name)) {
+            by_index.insert(port.index, port);
+            if let Some(nsid) = port.peer_nsid {
+                by_namespace.entry(nsid).or_default().push(port);
+            }
+        }
 
+        let mut ports = Vec::new();
         for link in links {
             let (Some((_, secondary)), Some(identity)) =
                 (found.ports.get(&link.index), link.identity())
@@ -43,10 +50,9 @@ impl<'a> PortOwners<'a> {
 
             // Older Docker engines create all interfaces on the host, where no namespace ID links
             // them. For those, rely on `primary`, which was recorded when the container started.
-            let siblings = weave_ports.iter().filter(|port| {
-                Some(port.index) == secondary.primary
-                    || (link.peer_nsid.is_some() && port.peer_nsid == link.peer_nsid)
-            });
+            let primary = secondary.primary.and_then(|index| by_index.get(&index));
+            let in_namespace = link.peer_nsid.and_then(|nsid| by_namespace.get(&nsid));
+            let siblings = in_namespace.into_iter().flatten().chain(primary);
 
             ports.push(OwnedPort {
                 link,

@@ -7,6 +7,7 @@
 
 mod data_root;
 mod database;
+mod descriptions;
 mod locks;
 mod processes;
 pub(crate) mod starting;
@@ -28,6 +29,7 @@ use weave_process::problems::ContainerFeature;
 
 pub(crate) use self::data_root::current_data_root;
 pub(crate) use self::database::{container, container_in, container_with, other_interfaces};
+pub(crate) use self::descriptions::DescriptionCache;
 pub(crate) use self::locks::locked_among;
 pub(crate) use self::processes::{engine_processes, has_cluster_store};
 use crate::{DockerContainer, EngineUrl};

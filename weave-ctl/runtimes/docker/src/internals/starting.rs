@@ -11,7 +11,7 @@ use memchr::memmem;
 use procfs::process::MountInfo;
 use weave_containers::{ContainerId, DockerNetworkId};
 
-use super::{CONFIG, database};
+use super::{CONFIG, DescriptionCache, database};
 use crate::DockerContainer;
 
 /// Directory in which Docker mounts network namespaces, unless it has the option `exec-root`.
@@ -34,11 +34,17 @@ pub(crate) struct NetworkFilter {
 /// is set.
 ///
 /// Blocks while it reads the files below the engine's data directory `root`.
-pub(crate) fn with_namespace(root: &Path, network: &NetworkFilter) -> Result<Vec<DockerContainer>> {
+pub(crate) fn with_namespace(
+    root: &Path,
+    network: &NetworkFilter,
+    cache: &mut DescriptionCache,
+) -> Result<Vec<DockerContainer>> {
     let mut found = Vec::new();
 
     for (id, path) in namespaces(root)? {
-        if let Some(container) = waiting(&root.join("containers").join(id.as_str()), network)? {
+        if let Some(container) =
+            waiting(&root.join("containers").join(id.as_str()), network, cache)?
+        {
             found.push(DockerContainer {
                 netns_path: path,
                 ..container
@@ -50,20 +56,39 @@ pub(crate) fn with_namespace(root: &Path, network: &NetworkFilter) -> Result<Vec
 }
 
 /// Returns all containers of a network that don't run. Blocks as [`with_namespace`] does.
-pub(crate) fn stopped(root: &Path, network: &NetworkFilter) -> Result<Vec<DockerContainer>> {
+pub(crate) fn stopped(
+    root: &Path,
+    network: &NetworkFilter,
+    cache: &mut DescriptionCache,
+) -> Result<Vec<DockerContainer>> {
     let entries =
         fs::read_dir(root.join("containers")).context("cannot list Docker's containers")?;
 
     let mut found = Vec::new();
     for entry in entries {
-        found.extend(waiting(&entry?.path(), network)?);
+        found.extend(waiting(&entry?.path(), network, cache)?);
     }
     Ok(found)
 }
 
 /// Returns the path of each mounted network namespace, by the ID of its container.
 pub(crate) fn namespaces(root: &Path) -> Result<BTreeMap<ContainerId, String>> {
-    let mounted = mounted_namespaces()?;
+    // A table takes milliseconds to read on a busy host, and the first is usually the engine's.
+    for table in MOUNT_TABLES {
+        let paths = by_owner(root, &mounted_namespaces(table)?)?;
+        if !paths.is_empty() {
+            return Ok(paths);
+        }
+    }
+
+    Ok(BTreeMap::new())
+}
+
+/// Returns those `mounted` paths that belong to a container of the engine, by that container's ID.
+fn by_owner(
+    root: &Path,
+    mounted: &BTreeMap<String, String>,
+) -> Result<BTreeMap<ContainerId, String>> {
     let mut paths = BTreeMap::new();
 
     // Read the database several times if necessary, because a concurrent write can hide an entry.
@@ -71,7 +96,7 @@ pub(crate) fn namespaces(root: &Path) -> Result<BTreeMap<ContainerId, String>> {
         let owners = database::sandbox_owners(root)?;
         let mut is_complete = true;
 
-        for (key, path) in &mounted {
+        for (key, path) in mounted {
             match owners.get(key) {
                 Some(container) => drop(paths.insert(ContainerId::new(container), path.clone())),
                 None => is_complete = false,
@@ -88,10 +113,12 @@ pub(crate) fn namespaces(root: &Path) -> Result<BTreeMap<ContainerId, String>> {
 
 /// Returns the path at which Docker is going to mount the namespace of the sandbox with this ID.
 pub(crate) fn namespace_path(sandbox: &str) -> Result<String> {
-    let other = mounted_namespaces()?
-        .into_values()
-        .next()
-        .map(PathBuf::from);
+    let mut mounted = BTreeMap::new();
+    for table in MOUNT_TABLES {
+        mounted.append(&mut mounted_namespaces(table)?);
+    }
+
+    let other = mounted.into_values().next().map(PathBuf::from);
     let directory = other.as_deref().and_then(Path::parent);
     let directory = directory.unwrap_or(Path::new(NAMESPACE_DIRECTORY));
 
@@ -100,7 +127,11 @@ pub(crate) fn namespace_path(sandbox: &str) -> Result<String> {
 
 /// Describes the container with this directory if it belongs to the network but has no endpoint
 /// there yet, because it isn't running.
-fn waiting(directory: &Path, network: &NetworkFilter) -> Result<Option<DockerContainer>> {
+fn waiting(
+    directory: &Path,
+    network: &NetworkFilter,
+    cache: &mut DescriptionCache,
+) -> Result<Option<DockerContainer>> {
     let id = directory.file_name().and_then(|name| name.to_str());
     if id.is_none_or(|id| network.connected.contains(id)) {
         return Ok(None);
@@ -125,30 +156,27 @@ fn waiting(directory: &Path, network: &NetworkFilter) -> Result<Option<DockerCon
         return Ok(None);
     }
 
-    let Some(container) = super::description(directory)? else {
+    let Some(container) = cache.get(directory)? else {
         return Ok(None);
     };
     let is_member = container
         .endpoints
         .iter()
         .any(|endpoint| endpoint.is_on(&network.id, &network.name));
-    let is_running = container.open(&container.name).is_ok();
+    let is_waiting = is_member && container.open(&container.name).is_err();
 
-    Ok((is_member && !is_running).then_some(container))
+    Ok(is_waiting.then(|| container.clone()))
 }
 
-/// Returns the paths of the namespaces that Docker has mounted, by their file names.
-fn mounted_namespaces() -> Result<BTreeMap<String, String>> {
+/// Returns the paths of Docker's namespaces in a table of mounts, by their file names.
+fn mounted_namespaces(table: &str) -> Result<BTreeMap<String, String>> {
+    let bytes = fs::read(table).with_context(|| format!("cannot read {table}"))?;
+
+    // Any user may mount something at a path that is not UTF-8, so parse only the namespaces.
+    let text = String::from_utf8_lossy(&bytes);
     let mut mounted = BTreeMap::new();
-
-    for table in MOUNT_TABLES {
-        let bytes = fs::read(table).with_context(|| format!("cannot read {table}"))?;
-
-        // Any user may mount something at a path that is not UTF-8, so parse only the namespaces.
-        let text = String::from_utf8_lossy(&bytes);
-        for line in text.lines().filter(|line| line.contains(" - nsfs ")) {
-            mounted.extend(sandbox_mount(&MountInfo::from_line(line)?));
-        }
+    for line in text.lines().filter(|line| line.contains(" - nsfs ")) {
+        mounted.extend(sandbox_mount(&MountInfo::from_line(line)?));
     }
 
     Ok(mounted)

@@ -196,7 +196,11 @@ impl VethAdoption {
             internals::current_data_root(data_roots, self.host.docker.as_ref()).await?;
 
         let (root, filter) = (self.data_root.clone(), self.filter().await?);
-        let containers = spawn_blocking(move || starting::with_namespace(&root, &filter)).await??;
+        let host = Arc::clone(&self.host);
+        let containers = spawn_blocking(move || {
+            starting::with_namespace(&root, &filter, &mut host.descriptions.lock())
+        })
+        .await??;
 
         for container in containers {
             // Skip a container whose namespace is gone, as Docker may have given up on starting it.
@@ -221,7 +225,11 @@ impl VethAdoption {
     /// whose start weave might have to refuse are returned.
     pub(super) async fn find_hidden(&self, is_api_serving: bool) -> Result<Vec<StartingContainer>> {
         let (root, filter) = (self.data_root.clone(), self.filter().await?);
-        let stopped = spawn_blocking(move || starting::stopped(&root, &filter)).await??;
+        let host = Arc::clone(&self.host);
+        let stopped = spawn_blocking(move || {
+            starting::stopped(&root, &filter, &mut host.descriptions.lock())
+        })
+        .await??;
 
         let mut hidden = Vec::new();
         for container in stopped {

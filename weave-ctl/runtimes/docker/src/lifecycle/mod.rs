@@ -61,6 +61,7 @@ pub(crate) struct DockerHost {
     pub(crate) docker: Option<EngineUrl>,
     proxy: ProxyOptions,
     inspections: Semaphore,
+    descriptions: parking_lot::Mutex<internals::DescriptionCache>,
     /// Ends the pause before the next connection to the engine.
     connect_now: Notify,
 }
@@ -76,6 +77,7 @@ impl DockerHost {
             docker: settings.api.clone(),
             proxy: settings.proxy.clone(),
             inspections: Semaphore::new(MAX_INSPECTIONS),
+            descriptions: Default::default(),
             connect_now: Notify::new(),
         }
     }

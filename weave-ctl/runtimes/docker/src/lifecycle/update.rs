@@ -137,7 +137,7 @@ impl UpdateJob {
                 self.report_unknown_image(None);
                 self.end_run().await
             }
-            UpdateStep::Forget => self.endpoints().lock(self.id.as_str()).await.forget().await,
+            UpdateStep::Forget => self.forget().await,
             UpdateStep::CloseInterfaces => {
                 ContainerGuard::CLOSED.create(&self.opened()?.ns).await?
             }
@@ -274,6 +274,11 @@ impl UpdateJob {
 
         self.set_dns_client(Some(client));
         Ok(())
+    }
+
+    async fn forget(&self) {
+        self.host.descriptions.lock().forget(self.id.as_str());
+        self.endpoints().lock(self.id.as_str()).await.forget().await;
     }
 
     async fn end_run(&self) {
