@@ -904,7 +904,7 @@ impl Worker {
         // Refresh the cached state of all links except containers' ports. Those are numerous, and
         // have no XDP programs to check.
         host.nl
-            .invalidate_links(|link| !link.is_pair() || link.master.is_none())
+            .invalidate_links(|link| !link.is_pair() || (link.up && link.master.is_none()))
             .await;
         let mut links = host.nl.links().await?;
         host.firewall.adapt(&links);

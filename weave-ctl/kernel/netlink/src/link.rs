@@ -305,8 +305,7 @@ impl Netlink {
         self.links_where(|_| true).await
     }
 
-    /// Returns the devices for which `is_selected` returns true. Of a pair it may consider only the
-    /// index, the name, the address and the bridge, whose changes the kernel always announces.
+    /// Returns the devices for which `is_selected` returns true.
     ///
     /// # Errors
     /// If the devices cannot be listed.
@@ -331,6 +330,13 @@ impl Netlink {
     pub async fn invalidate_links(&self, is_selected: impl Fn(&Link) -> bool) {
         if let Some(table) = &self.link_table {
             table.lock().await.invalidate(is_selected);
+        }
+    }
+
+    /// Marks a device as stale after a change, which the kernel may not announce.
+    async fn invalidate_link(&self, index: u32) {
+        if let Some(table) = &self.link_table {
+            table.lock().await.invalidate_index(index);
         }
     }
 
@@ -570,7 +576,11 @@ impl Netlink {
     /// If the device is gone, or the kernel rejects a setting. The message reads "cannot `action`:
     /// …".
     pub async fn change_link(&self, action: &str, message: LinkMessage) -> Result<(), NetError> {
-        self.change(action, Message::NewLink(message)).await
+        let index = message.header.index;
+
+        let changed = self.change(action, Message::NewLink(message)).await;
+        self.invalidate_link(index).await;
+        changed
     }
 
     /// Sets one attribute of a device.
@@ -627,7 +637,9 @@ impl Netlink {
         let names = names.into_iter().map(Prop::AltIfName).collect();
         let link =
             LinkUnspec::new_with_ifindex(index).append_attribute(LinkAttribute::PropList(names));
-        self.add(action, Message::NewLinkProp(link.build())).await
+        let added = self.add(action, Message::NewLinkProp(link.build())).await;
+        self.invalidate_link(index).await;
+        added
     }
 
     /// Removes alternative names from a device.
@@ -647,8 +659,11 @@ impl Netlink {
         let names = names.into_iter().map(Prop::AltIfName).collect();
         let link =
             LinkUnspec::new_with_ifindex(index).append_attribute(LinkAttribute::PropList(names));
-        self.change(action, Message::DelLinkProp(link.build()))
-            .await
+        let removed = self
+            .change(action, Message::DelLinkProp(link.build()))
+            .await;
+        self.invalidate_link(index).await;
+        removed
     }
 
     /// Creates the device that `message` describes.

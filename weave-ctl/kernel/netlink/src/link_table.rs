@@ -3,6 +3,10 @@
 //! The kernel queues a notification before it acknowledges a change, and each listing drains that
 //! queue first. The cache is therefore as up to date as a full dump would be. Notifications are not
 //! parsed in full: they only tell the cache which devices to read again.
+//!
+//! The kernel doesn't announce a new alias or alternative name of a device that is down. Such devices
+//! are read for each listing, except for pairs, of which a restarting Docker has hundreds. Only weave
+//! makes such changes to those, and [`Netlink`] marks them as stale itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -35,11 +39,10 @@ pub(crate) struct LinkTable {
     dumped_at: Option<Instant>,
 }
 
-/// Returns whether the kernel's notifications are enough to keep this device up to date. The kernel
-/// sends none when the other end of a pair moves into a container, and for a device that is down
-/// only those about its name, its address and its bridge.
-fn is_reported(link: &Link) -> bool {
-    link.up && (!link.is_pair() || link.peer_nsid.is_some())
+/// Returns the index of the other end of a pair, if both ends are in the same namespace.
+fn local_peer(link: &Link) -> Option<u32> {
+    link.peer
+        .filter(|_| link.is_pair() && link.peer_nsid.is_none())
 }
 
 impl LinkTable {
@@ -62,6 +65,11 @@ impl LinkTable {
         self.stale.extend(selected.map(|link| link.index));
     }
 
+    /// Makes the next listing read one device again.
+    pub fn invalidate_index(&mut self, index: u32) {
+        self.stale.insert(index);
+    }
+
     /// Refreshes the cache and returns the selected devices, sorted by index. This is cancel safe.
     ///
     /// # Errors
@@ -72,8 +80,7 @@ impl LinkTable {
         is_selected: impl Fn(&Link) -> bool,
     ) -> Result<Vec<Link>, NetError> {
         self.read_notifications();
-        // Docker may be starting hundreds of containers, so read only the pairs that are asked for.
-        self.invalidate(|link| !is_reported(link) && (!link.is_pair() || is_selected(link)));
+        self.invalidate(|link| !link.up && !link.is_pair());
 
         let is_dump_faster = self.stale.len() * DUMP_ADVANTAGE > self.by_index.len();
         if is_dump_faster || self.dumped_at.is_none_or(|at| at.elapsed() > MAX_AGE) {
@@ -84,10 +91,18 @@ impl LinkTable {
         }
 
         while let Some(&index) = self.stale.first() {
-            match nl.link_by_index(index).await? {
+            let found = nl.link_by_index(index).await?;
+            let peer_now = found.as_ref().and_then(local_peer);
+            let earlier = match found {
                 Some(link) => self.by_index.insert(index, link),
                 None => self.by_index.remove(&index),
             };
+
+            // When one end of a pair moves to another namespace, the other end changes silently.
+            let peer_before = earlier.as_ref().and_then(local_peer);
+            if peer_before != peer_now {
+                self.stale.extend(peer_before.into_iter().chain(peer_now));
+            }
             self.stale.remove(&index);
         }
 
@@ -166,7 +181,6 @@ mod tests {
             "link add near type veth peer name far",
             "link set near master br0 up",
             "link set near mtu 1300",
-            "link set far alias down",
             "link del far",
         ] {
             ip(nl.ns(), step).await;
@@ -184,7 +198,7 @@ mod tests {
 
     #[tokio::test]
     #[ignore = "needs root"]
-    async fn a_pair_that_is_down_is_found_by_its_bridge_and_by_its_container() {
+    async fn the_table_follows_the_changes_of_a_pair_that_is_down() {
         let nl = new_host().await.with_link_table().await.unwrap();
         let container = new_host().await;
         ip(nl.ns(), "link add br0 type bridge").await;
@@ -198,14 +212,27 @@ mod tests {
         assert_eq!(nl.links_into(container.ns()).await.unwrap(), []);
 
         ip(nl.ns(), "link set near master br0").await;
-        nl.ports(bridge).await.unwrap();
-        ip(nl.ns(), "link set near alias unannounced").await;
+        let near = nl.ports(bridge).await.unwrap()[0].index;
+
+        nl.set_alias("name it", near, "silent".to_owned())
+            .await
+            .unwrap();
+        assert_matches_dump(&nl, "an alias").await;
+        nl.add_names("name it", near, vec!["second".to_owned()])
+            .await
+            .unwrap();
+        assert_matches_dump(&nl, "a further name").await;
+        nl.remove_names("name it", near, vec!["second".to_owned()])
+            .await
+            .unwrap();
+        assert_matches_dump(&nl, "no further name").await;
+
         let far = nl.link("far").await.unwrap();
         let destination = LinkAttribute::NetNsFd(container.ns().as_fd().as_raw_fd());
         nl.set("move it", far.index, destination).await.unwrap();
+        assert_matches_dump(&nl, "a move").await;
 
         let ports = nl.ports(bridge).await.unwrap();
-        assert_eq!(ports[0].alias.as_deref(), Some("unannounced"));
         assert_eq!(nl.links_into(container.ns()).await.unwrap(), ports);
     }
 }

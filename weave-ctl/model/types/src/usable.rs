@@ -6,6 +6,7 @@
 
 use std::fmt::Display;
 use std::net::IpAddr;
+use std::sync::LazyLock;
 
 use crate::address::{Cidr, IpNetwork, network};
 
@@ -42,8 +43,11 @@ fn refuse_if(is_wrong: bool, value: impl Display, why: impl Display) -> Checked 
 /// # Errors
 /// If it includes unspecified, loopback, multicast or IPv4-mapped addresses.
 pub fn subnet(given: IpNetwork) -> Checked {
-    RESERVED.into_iter().try_for_each(|(block, what)| {
-        let overlaps = network(block).is_some_and(|block| block.contains(given.ip()) || given.contains(block.ip()));
+    static BLOCKS: LazyLock<[Option<IpNetwork>; RESERVED.len()]> =
+        LazyLock::new(|| RESERVED.map(|(block, _)| network(block)));
+
+    RESERVED.into_iter().zip(*BLOCKS).try_for_each(|((block, what), parsed)| {
+        let overlaps = parsed.is_some_and(|block| block.contains(given.ip()) || given.contains(block.ip()));
         let why = format_args!(
             "the subnet includes {what} ({block}); choose a private one, within 10.0.0.0/8 or fd00::/8 for example"
         );
