@@ -454,12 +454,21 @@ impl Names {
         readiness: Readiness,
     ) {
         let is_unready = readiness == Readiness::Unready;
-        let outdated: Vec<_> = self
-            .own()
-            .chain(&self.withheld.ids)
-            .filter(|id| id.container() == container && id.tags().is_unready != is_unready)
+        let is_outdated = |id: &&Arc<DnsEntryId>| {
+            id.container() == container && id.tags().is_unready != is_unready
+        };
+
+        // This runs for each inspection of any container, so look up only the matching entries.
+        let own = self.by_origin.get(&self.local_peer).into_iter().flatten();
+        let outdated: Vec<_> = own
+            .filter(is_outdated)
+            .filter(|id| self.state(id).is_some_and(|state| state.is_live()))
+            .chain(self.withheld.ids.iter().filter(is_outdated))
             .cloned()
             .collect();
+        if outdated.is_empty() {
+            return;
+        }
 
         let mut replaced = Ids::new();
         for id in outdated {
