@@ -85,7 +85,7 @@ kind: DaemonSet
 metadata:
   name: weave-net
   namespace: kube-system
-  labels: {name: weave-net}
+  labels: {name: weave-net, app.kubernetes.io/component: daemon}
 spec:
   selector:
     matchLabels:

@@ -8,10 +8,12 @@ mod migration;
 mod node_ports;
 mod nodes;
 mod policy;
+mod readiness;
 mod rollouts;
 mod tenants;
 mod tools;
 mod traffic;
+mod updates;
 mod weave_net;
 
 use std::net::{IpAddr, SocketAddr};

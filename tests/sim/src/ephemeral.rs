@@ -165,6 +165,7 @@ impl World<Daemon> {
     pub fn may_use(&self, node: usize, address: Address) -> bool {
         match &self.nodes[node].containers.allowed {
             None | Some(AddressUse::Unlimited) => true,
+            Some(AddressUse::AllBut(lost)) => !lost.contains(&address),
             Some(AddressUse::Forbidden) => false,
             Some(AddressUse::Leased { until, ranges, .. }) => {
                 self.now < *until && ranges.iter().any(|range| range.contains(address))

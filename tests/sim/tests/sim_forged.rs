@@ -47,6 +47,7 @@ impl Host {
             allocation_range: range,
             default_subnet: range,
             mode: InitMode::Seed(MEMBERS.map(name).into()),
+            disconnects_refused: false,
             seed: 1,
         };
         Self {

@@ -180,3 +180,32 @@ fn a_peer_without_a_key_is_a_member_while_its_address_is_listed() {
     world.run(2);
     check_out(&mut world, &OTHERS);
 }
+
+#[test]
+fn a_node_without_its_daemon_is_forwarded_to_until_it_is_deleted_or_loses_its_addresses() {
+    for is_deleted in [true, false] {
+        let mut world = cluster(0, false);
+        world.start_container(DELETED, "web");
+        world.run(10);
+
+        world.crash(DELETED);
+        world.run(600);
+        restart(&mut world, 1);
+        world.run(600);
+        for node in OTHERS {
+            assert!(world.floods(node, DELETED), "{node}: {}", world.replay);
+        }
+
+        if is_deleted {
+            let remaining = list(&world, &OTHERS);
+            tell(&mut world, &OTHERS, &remaining);
+            world.run(1);
+        } else {
+            world.send_request(0, ClientRequest::Remove(DELETED));
+            world.run(70);
+        }
+        for node in OTHERS {
+            assert!(!world.floods(node, DELETED), "{node}: {}", world.replay);
+        }
+    }
+}

@@ -12,7 +12,7 @@ use crate::lab::{Host, Lab};
 use weave_image::{self as image, HOST_ARCH};
 
 /// Image that the manifest and the chart in `contrib` name.
-const IMAGE: &str = concat!("localhost/weave:", env!("CARGO_PKG_VERSION"));
+pub const IMAGE: &str = concat!("localhost/weave:", env!("CARGO_PKG_VERSION"));
 /// Image with busybox, whose containers sleep unless they have a command.
 pub const BOX: &str = "docker.io/library/busybox:1.29";
 /// Image that the end-to-end tests of Kubernetes 1.20 run.

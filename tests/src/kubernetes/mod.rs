@@ -15,7 +15,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-pub use files::{BOX, contrib, programs};
+pub use files::{BOX, IMAGE, contrib, programs};
 pub use pod::{PORT, Pod, PodReply, network_policy, pod_spec, request_tcp, request_udp};
 use serde_json::{Value, json};
 
@@ -378,6 +378,37 @@ pub fn weave_on(host: &Host, args: &[&str]) -> Result<process::Output> {
         init_pid(host)?
     );
     host.exec(&[&["env", &socket, "weave-ctl"], args].concat())
+}
+
+/// Gives weave's image on a node a further name.
+///
+/// # Errors
+/// If the node has not imported the image.
+pub fn tag_image(host: &Host, name: &str) -> Result<()> {
+    let socket = format!(
+        "/proc/{}/root/run/containerd/containerd.sock",
+        init_pid(host)?
+    );
+
+    host.sh(&format!(
+        "ctr --address {socket} --namespace k8s.io images tag {IMAGE} {name}"
+    ))
+    .map(drop)
+}
+
+/// Sends a signal to one of Kubernetes' programs on a host. A program that ends is started again.
+///
+/// # Errors
+/// If the program does not run.
+pub fn signal_program(host: &Host, program: &str, signal: i32) -> Result<()> {
+    // The kernel keeps only the first 15 bytes of a name.
+    let wanted = format!("{program:.15}\n");
+    let pid = netns::pids(host.netns()).into_iter().find(|pid| {
+        fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == wanted)
+    });
+
+    process::signal(pid.with_context(|| format!("no {program}"))?, signal);
+    Ok(())
 }
 
 /// Returns the ID of a node's first process.

@@ -6,7 +6,8 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result};
 use tempfile::TempDir;
-use weave_tests::kubernetes::{Cluster, contrib, programs};
+use weave_tests::kubernetes::{Cluster, TIMEOUT, contrib, programs};
+use weave_tests::process;
 
 use crate::documents::page::Page;
 use crate::documents::reader::{Machines, follow};
@@ -58,7 +59,22 @@ impl<'a> Laptop<'a> {
 
     /// Follows those sections of the migration guide whose headings begin with these texts.
     pub(super) fn follow_migration_guide(&self, beginnings: &[&str]) -> Result<()> {
-        let sections = Page::read("docs/guides/migrating-kubernetes.md")?.into_sections();
+        self.follow_sections(
+            Page::read("docs/guides/migrating-kubernetes.md")?,
+            beginnings,
+        )
+    }
+
+    /// Like [`Self::follow_migration_guide`], for the guide to upgrades.
+    pub(super) fn follow_upgrade_guide(&self, beginnings: &[&str]) -> Result<()> {
+        self.follow_sections(
+            Page::read("docs/guides/upgrading-kubernetes.md")?,
+            beginnings,
+        )
+    }
+
+    fn follow_sections(&self, page: Page, beginnings: &[&str]) -> Result<()> {
+        let sections = page.into_sections();
         for beginning in beginnings {
             let found = sections
                 .iter()
@@ -69,6 +85,14 @@ impl<'a> Laptop<'a> {
         }
 
         Ok(())
+    }
+
+    /// Runs a script in the home directory, and returns its output.
+    pub(super) fn sh(&self, script: &str) -> Result<String> {
+        let mut shell = self.command("laptop", "sh")?;
+        shell.current_dir(&self.home).args(["-ec", script]);
+
+        process::run(&mut shell, TIMEOUT)?.ok()
     }
 }
 

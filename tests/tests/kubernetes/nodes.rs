@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use serde_json::json;
-use weave_tests::kubernetes::{Cluster, disk, eventually, pod_spec, weave_on};
+use weave_tests::kubernetes::{Cluster, disk, eventually, pod_spec, signal_program, weave_on};
 use weave_tests::lab::{Host, netns};
-use weave_tests::process;
 
 use super::rollouts::{set_password, wait_password_on};
 use super::{ipam, ping, step, with_cluster};
@@ -129,10 +128,7 @@ fn a_deleted_node_is_cut_off_although_it_knows_the_password() {
 }
 
 fn restart_api_server(cluster: &Cluster, host: &Host) -> Result<()> {
-    let pid = netns::pids(host.netns()).into_iter().find(|pid| {
-        fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "kube-apiserver\n")
-    });
-    process::signal(pid.context("no API server")?, libc::SIGKILL);
+    signal_program(host, "kube-apiserver", libc::SIGKILL)?;
     eventually("the API server", || cluster.kubectl("get --raw=/readyz")).map(drop)
 }
 

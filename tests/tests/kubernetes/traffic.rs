@@ -92,7 +92,7 @@ fn check_traffic(cluster: &Cluster, [web, clients @ ..]: [Pod; 4]) -> Result<()>
 }
 
 /// Sends 4 MB to the echo server and back.
-fn echo(mut stream: &TcpStream) -> Result<()> {
+pub(super) fn echo(mut stream: &TcpStream) -> Result<()> {
     stream.set_read_timeout(Some(LIMIT))?;
     stream.set_nodelay(true)?;
     let mut block = [7; 1 << 16];

@@ -103,7 +103,7 @@ kind: DaemonSet
 metadata:
   name: weave-net
   namespace: {{ .Release.Namespace }}
-  labels: {name: weave-net}
+  labels: {name: weave-net, app.kubernetes.io/component: daemon}
   {{- with .Values.annotations }}
   annotations: {{ toJson . }}
   {{- end }}

@@ -68,6 +68,9 @@ pub struct Config {
     pub default_subnet: Cidr,
     /// Initialisation mode: `--ipalloc-init`.
     pub mode: InitMode,
+    /// Whether to disconnect an orphaned address that its new owner refuses to return. Kubernetes
+    /// nodes do, because they can replace the pod.
+    pub disconnects_refused: bool,
     /// Seed of the random number generator, which is used for non-secret choices only.
     pub seed: u64,
 }

@@ -34,6 +34,7 @@ pub(super) fn config(index: usize, allocation_range: &str, mode: InitMode) -> Co
         allocation_range: cidr(allocation_range),
         default_subnet: cidr(allocation_range),
         mode,
+        disconnects_refused: false,
         seed: 7,
     }
 }

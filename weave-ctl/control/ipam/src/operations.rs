@@ -310,7 +310,7 @@ impl Allocator {
 
         let range = subnet.range();
         let mut owned = self.owned.addresses_of(id).iter().map(|own| own.addr);
-        if let Some(addr) = owned.find(|addr| range.contains(*addr)) {
+        if let Some(addr) = owned.find(|addr| range.contains(*addr) && !self.is_given_up(*addr)) {
             if self.is_orphan(addr) {
                 // The address now lies in another peer's range, and that peer has not yet said
                 // whether it can stay in use.

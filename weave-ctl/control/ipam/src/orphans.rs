@@ -78,7 +78,7 @@ impl Allocator {
     }
 
     /// Returns the orphaned addresses that their new owners have refused to return, and that this
-    /// host keeps requesting. Always empty in a cluster without host keys.
+    /// host keeps requesting. Only hosts with keys and Kubernetes nodes have any.
     pub(super) fn refused_orphans(&self) -> Vec<LostAddress> {
         self.orphans()
             .into_iter()
@@ -88,7 +88,7 @@ impl Allocator {
 
     fn refused_orphan(&self, id: OwnerId, cidr: Cidr) -> Option<LostAddress> {
         let request = self.orphans.requests.get(&cidr.addr)?;
-        if !self.has_host_keys() {
+        if !self.has_host_keys() && !self.config.disconnects_refused {
             return None;
         }
 
@@ -101,9 +101,31 @@ impl Allocator {
     }
 
     /// Returns whether the container at `addr` must stay disconnected from the network, because the
-    /// allocator is paused, or because this host is ephemeral and the address is orphaned.
+    /// allocator is paused, because this host is ephemeral and the address is orphaned, or because
+    /// it is [given up](Self::is_given_up).
     pub(super) fn is_disconnected(&self, addr: Address) -> bool {
-        self.is_paused() || (self.is_ephemeral() && self.is_orphan(addr))
+        self.is_paused() || (self.is_ephemeral() && self.is_orphan(addr)) || self.is_given_up(addr)
+    }
+
+    /// Returns whether a Kubernetes node has stopped using an orphaned address, because its new
+    /// owner has refused to return it. The address stays on record until its pod is gone, so that a
+    /// restarted daemon asks again.
+    pub(super) fn is_given_up(&self, addr: Address) -> bool {
+        let request = self.orphans.requests.get(&addr);
+
+        self.config.disconnects_refused
+            && request.is_some_and(|request| request.refused_by.is_some())
+            && self.is_orphan(addr)
+    }
+
+    /// Returns the addresses in use here that a Kubernetes node has to disconnect.
+    #[must_use]
+    pub fn given_up_addresses(&self) -> BTreeSet<Address> {
+        let requested = self.orphans.requests.keys().copied();
+
+        requested
+            .filter(|addr| self.is_given_up(*addr) && self.owned.owner(*addr).is_some())
+            .collect()
     }
 
     /// Returns the addresses of local containers that other hosts cannot use to reach them: packets
@@ -188,7 +210,8 @@ impl Allocator {
         };
         // With host keys, an address that is still attached stays on record. Other hosts drop its
         // packets for now, and it works again once the new owner frees and returns it.
-        if self.has_host_keys() && (id == EXPOSE || self.containers.attached.contains(&addr)) {
+        let is_attached = id == EXPOSE || self.containers.attached.contains(&addr);
+        if (self.has_host_keys() && is_attached) || self.config.disconnects_refused {
             return;
         }
 

@@ -203,6 +203,7 @@ impl IpamSimulation {
                 allocation_range,
                 default_subnet: allocation_range,
                 mode,
+                disconnects_refused: false,
                 seed,
             };
             SimulatedHost {

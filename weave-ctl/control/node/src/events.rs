@@ -18,7 +18,7 @@ use weave_mesh::crypto::SessionKey;
 use weave_mesh::handshake::PeerFeatures;
 use weave_paths::{PathCommand, PathInput};
 use weave_types::Now;
-use weave_types::address::{Cidr, Range};
+use weave_types::address::{Address, Cidr, Range};
 use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
 use weave_types::network::Networks;
@@ -167,6 +167,9 @@ pub enum NodeOutput {
 pub enum AddressUse {
     /// The host is permanent, and may use all its addresses.
     Unlimited,
+    /// The host is a Kubernetes node, and may use all its addresses but these, which other nodes
+    /// have now.
+    AllBut(BTreeSet<Address>),
     /// The host may use only `ranges` of the subnets in `managed`, and only until `until`, a
     /// [`Time::since_boot`].
     Leased {
@@ -185,6 +188,7 @@ impl AddressUse {
     pub fn allows(&self, address: IpAddr) -> bool {
         match (self, address) {
             (Self::Forbidden, _) => false,
+            (Self::AllBut(lost), IpAddr::V4(address)) => !lost.contains(&address.into()),
             (
                 Self::Leased {
                     ranges, managed, ..

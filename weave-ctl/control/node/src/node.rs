@@ -302,6 +302,7 @@ fn restore_allocator(
             InitMode::Seed(_) if config.host_key.is_member() => InitMode::default(),
             mode => mode.clone(),
         },
+        disconnects_refused: config.node_key.is_some(),
         seed: rng.random(),
     };
 
@@ -591,7 +592,7 @@ impl Node {
             self.gossip.follow_delegations(time);
             self.settle(time);
             self.serve_indirect(time);
-            self.paths.flush(time.now, &mut self.gossip.mesh);
+            self.flush_paths(time);
 
             self.announce_allowed();
             let NodeGossip { mesh, parts, .. } = &mut self.gossip;
@@ -632,6 +633,16 @@ impl Node {
 
         let saves = self.saving.take_saves(time.now, self.gossip.mesh.targets());
         self.out.extend(saves.into_iter().map(NodeOutput::Save));
+    }
+
+    fn flush_paths(&mut self, time: Time) {
+        let NodeGossip { mesh, parts, .. } = &mut self.gossip;
+        let allocator = parts.addresses.as_ref().map(HostAllocator::allocator);
+
+        // Without address allocation, nobody can take a peer's addresses.
+        self.paths.flush(time.now, mesh, |peer| {
+            allocator.is_none_or(|allocator| allocator.ring().owns(peer))
+        });
     }
 
     fn connection(&mut self, command: ConnectionCommand) {

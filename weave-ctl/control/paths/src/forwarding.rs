@@ -2,8 +2,9 @@
 //! paths. `Forwarding` turns a `ForwardingView` into `ForwardingTables`, and does no I/O.
 //!
 //! A peer whose daemon has died or restarts disappears from the topology at once, but its kernel
-//! goes on forwarding. Its next hop is therefore retained for a while. Next hops on sleeve are not
-//! retained, because sleeve ends with its daemon.
+//! goes on forwarding. Its next hop is therefore retained: for a minute in any case, and then for as
+//! long as the peer has its addresses. Next hops on sleeve are not retained, because sleeve ends
+//! with its daemon.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +19,10 @@ use weave_types::name::{PeerName, ShortId};
 /// Time for which the next hop of a vanished peer is retained. It equals the timeout after which a
 /// silent path counts as dead (wire.md 8.6).
 pub(crate) const RETENTION: Duration = Duration::from_secs(60);
+/// Longest time for which a retention is renewed. A host without its daemon enforces the rules that
+/// it last had. Other hosts keep reused addresses away from those rules only while they remember its
+/// containers, which is for seven days (control.md 6.4).
+const MAX_RETENTION: Duration = Duration::from_hours(6 * 24);
 
 /// Fast path to a neighbour, resolved down to the network interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,6 +148,7 @@ pub struct ForwardingTables {
 #[derive(Debug, Clone, Copy)]
 struct RetainedNextHop {
     hop: NextHop,
+    since: Now,
     until: Now,
     /// Time at which sleeve replaces this next hop. It is set while a new connection to the peer
     /// works over sleeve but not yet over the fast path.
@@ -153,6 +159,7 @@ impl RetainedNextHop {
     fn new(hop: NextHop, now: Now) -> Self {
         Self {
             hop,
+            since: now,
             until: now + RETENTION,
             yields_at: None,
         }
@@ -243,6 +250,31 @@ impl Forwarding {
         if let Some(hop) = hop.filter(survives_daemon) {
             self.replaced
                 .insert(*id, RetainedNextHop::straggling(hop, now));
+        }
+    }
+
+    /// Renews the retained next hops that are about to expire, if their peer `is_awaited`.
+    /// `identify` names the neighbour of a next hop that an earlier daemon has left.
+    pub fn renew(
+        &mut self,
+        now: Now,
+        identify: impl Fn(&NextHop) -> Option<PeerName>,
+        is_awaited: impl Fn(PeerName) -> bool,
+    ) {
+        let due = self
+            .retained
+            .iter_mut()
+            .filter(|(_, retained)| retained.until <= now && now < retained.since + MAX_RETENTION);
+
+        for (id, retained) in due {
+            let known = self.short_ids.iter().filter(|(_, known)| *known == id);
+            let inherited = identify(&retained.hop).filter(|_| retained.hop.via == *id);
+            let mut peers = known.map(|(name, _)| *name).chain(inherited);
+
+            if let Some(peer) = peers.find(|peer| is_awaited(*peer)) {
+                self.short_ids.entry(peer).or_insert(*id);
+                retained.until = now + RETENTION;
+            }
         }
     }
 
@@ -390,9 +422,17 @@ impl Forwarding {
         let mut changed = Vec::new();
         for (name, id) in &view.peers {
             let id = u32::from(id.get());
-            if let Some(old) = self.short_ids.insert(*name, id)
-                && old != id
-            {
+            if self.short_ids.get(name) == Some(&id) {
+                continue;
+            }
+
+            // A peer that has vanished may have had this ID. Its next hop leads to the wrong host.
+            if self.short_ids.values().any(|other| *other == id) {
+                self.retained.remove(&id);
+                self.usable.remove(&id);
+            }
+
+            if let Some(old) = self.short_ids.insert(*name, id) {
                 changed.push((old, id));
                 self.retained.remove(&old);
                 self.replaced.remove(&old);
@@ -536,17 +576,17 @@ fn flood_hops(view: &ForwardingView, tree: &BroadcastTree, further: Vec<u32>) ->
         .iter()
         .filter(|name| !view.is_on_sleeve(name))
         .filter_map(|name| view.own_or_other_id(name))
-        .chain(further)
-        .filter_map(|id| u16::try_from(id).ok())
         .collect();
+    let further = further.into_iter().filter(|id| !ids.contains(id));
+    let ids = ids.iter().copied().chain(further);
+    let ids = ids.filter_map(|id| u16::try_from(id).ok());
 
     let from = tree.from.and_then(|from| view.own_or_other_id(&from));
     let mut entry = FloodHops {
         from: from.unwrap_or_default(),
         ..FloodHops::default()
     };
-    // List sleeve first, so that it survives if there are too many next hops and the list is
-    // truncated.
+    // List sleeve first and vanished neighbours last, because too long a list is truncated.
     for (slot, hop) in entry.hops.iter_mut().zip(sleeve.into_iter().chain(ids)) {
         *slot = hop;
         entry.count += 1;

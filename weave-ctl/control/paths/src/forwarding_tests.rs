@@ -132,6 +132,40 @@ fn the_next_hop_of_a_vanished_peer_is_retained_for_one_minute() {
 }
 
 #[test]
+fn a_retention_is_renewed_while_the_peer_is_awaited_but_not_for_ever() {
+    let alone = ForwardingView::default();
+    let peers_at = |forwarding: &mut Forwarding, seconds, awaited: &[u64]| {
+        let is_awaited = |peer| awaited.iter().any(|n| name(*n) == peer);
+        forwarding.renew(at(seconds), |_| None, is_awaited);
+        let tables = forwarding.update(at(seconds), &alone);
+        tables.peers.into_keys().collect::<Vec<_>>()
+    };
+    let mut forwarding = Forwarding::default();
+    forwarding.update(at(0), &view());
+    forwarding.update(at(0), &alone);
+
+    assert_eq!(peers_at(&mut forwarding, 60, &[2, 3]), [102, 103]);
+    assert_eq!(peers_at(&mut forwarding, 120, &[2]), [102]);
+    assert_eq!(peers_at(&mut forwarding, 5 * 86_400, &[2]), [102]);
+    assert!(peers_at(&mut forwarding, 7 * 86_400, &[2]).is_empty());
+}
+
+#[test]
+fn a_retained_next_hop_ends_when_another_peer_takes_its_short_id() {
+    let mut forwarding = Forwarding::default();
+    forwarding.update(at(0), &view());
+    forwarding.update(at(1), &ForwardingView::default());
+
+    let successor = ForwardingView {
+        peers: [(name(9), ShortId::new(102).unwrap())].into(),
+        ..ForwardingView::default()
+    };
+    let tables = forwarding.update(at(2), &successor);
+
+    assert_eq!(tables.peers[&102], NextHop::default());
+}
+
+#[test]
 fn next_hops_are_retained_while_a_connection_is_replaced() {
     let mut forwarding = Forwarding::default();
     let before = forwarding.update(at(0), &view());

@@ -518,8 +518,9 @@ impl Paths {
         self.host.is_stale |= self.forwarding.next_deadline().is_some_and(|at| at <= now);
     }
 
-    /// Replaces the forwarding tables, once for all changes since the last call.
-    pub fn flush(&mut self, now: Now, mesh: &mut Mesh) {
+    /// Replaces the forwarding tables, once for all changes since the last call. `has_addresses`
+    /// tells whether the cluster still leaves a peer the addresses of its containers.
+    pub fn flush(&mut self, now: Now, mesh: &mut Mesh, has_addresses: impl Fn(PeerName) -> bool) {
         if std::mem::take(&mut self.host.lacks_address) {
             self.seek_public_address(now, mesh);
         }
@@ -570,6 +571,11 @@ impl Paths {
             self.forwarding.forget_unidentified(&view);
         }
         if self.host.config.no_fastdp.is_none() {
+            self.forwarding.renew(
+                now,
+                |hop| neighbour_of(mesh, hop),
+                |peer| mesh.peer(peer).is_none() && !mesh.has_left(peer) && has_addresses(peer),
+            );
             let tables = self.forwarding.update(now, &view);
             self.host.kernel(KernelCommand::Tables(tables));
         }
@@ -733,4 +739,11 @@ impl Paths {
         self.host.out.extend(self.weave_net.take_outputs());
         self.host.is_stale |= self.weave_net.take_changed();
     }
+}
+
+/// Returns the remembered peer at the address of a next hop. VXLAN uses the port after the mesh's.
+fn neighbour_of(mesh: &Mesh, hop: &NextHop) -> Option<PeerName> {
+    let port = hop.port.checked_sub(1)?;
+
+    mesh.remembered_at(SocketAddr::new(ip_addr(hop.remote_ip), port))
 }

@@ -11,7 +11,7 @@ pub struct AttemptId(pub(crate) u64);
 /// Why weave keeps a port down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClosedPortReason {
-    #[error("this host is on hold or has no lease for its address")]
+    #[error("this host is on hold or may no longer use its address")]
     NoLease,
     #[error("named networks need BPF")]
     NoIsolation,

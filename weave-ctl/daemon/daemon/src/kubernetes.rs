@@ -3,7 +3,9 @@
 
 mod bridge;
 mod health;
+mod lost_addresses;
 mod password;
+mod readiness;
 mod weave_net;
 
 use std::time::Duration;
@@ -12,11 +14,10 @@ use anyhow::Result;
 use futures_util::StreamExt as _;
 use futures_util::future::OptionFuture;
 use nix::sys::signal::{Signal, raise};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use weave_api::http::Readiness;
 use weave_compat::http::StatusSource;
 use weave_endpoints::Endpoints;
-use weave_firewall::gateway::Use;
 use weave_kube::agent::{self, RingIsLost};
 use weave_kube::api::KubeApi;
 use weave_kube::settings::KubeSettings;
@@ -24,9 +25,13 @@ use weave_mesh::crypto::Password;
 use weave_node::NodeInput;
 use weave_node::policy::PolicyInput;
 use weave_node_handle::NodeHandle;
-use weave_os::channel::SendOrDiscard as _;
 use weave_policy::kubernetes::ClusterUpdate;
 use weave_reconciler::HostHandle;
+
+use self::bridge::NodeBridge;
+use self::lost_addresses::LostAddresses;
+use self::readiness::{Condition, NOT_LISTED, NodeReadiness};
+use self::weave_net::NpcTakeover;
 
 /// Delay before a failed step is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -60,30 +65,55 @@ pub(super) async fn run(parts: KubeTaskContext) {
     }
 
     let api = retry("create a Kubernetes API client", KubeApi::new).await;
-    let (set_ready, ready) = oneshot::channel();
+    let readiness = NodeReadiness::new(readiness);
+    let bridge = NodeBridge {
+        words: &settings.expose,
+        endpoints: &endpoints,
+        addresses: watch::Sender::new(None),
+    };
 
-    let bridge = async {
-        let addresses = expose_bridge(&settings, &endpoints, &host, &readiness).await;
-        set_ready.send_or_discard(addresses);
+    let network = async {
+        retry("give the bridge an address", || bridge.expose()).await;
+        readiness.set(Condition::BridgeAddress, Ok(()));
 
-        let takeover = weave_net::NpcTakeover {
+        let takeover = NpcTakeover {
             node: &node,
             host: &host,
             status: &status,
             readiness: &readiness,
             enforces_policies: settings.policies,
         };
-        finish_takeover(&api, &settings, &takeover).await;
+        let join = async {
+            health::wait_joined(&api, &settings.node, &status, &readiness).await;
+            readiness.set(Condition::Joined, Ok(()));
+        };
+        let probe = async {
+            // The frozen rules of `weave-npc` would drop the probe, as they do a new pod's packets.
+            if takeover.run().await.is_ok() {
+                health::probe_bridge(&host, &readiness).await;
+            }
+        };
+        let lost = LostAddresses {
+            api: &api,
+            node: &settings.node,
+            endpoints: &endpoints,
+            bridge: &bridge,
+            readiness: &readiness,
+        };
+        tokio::join!(join, probe, lost.follow());
     };
 
     let membership = async {
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "the sender goes only when the daemon stops"
-        )]
-        let addresses = async { ready.await.unwrap_or_default() };
-        let port = host.config().options.port;
-        let RingIsLost = agent::run(api.clone(), &settings, node.clone(), port, addresses).await;
+        let local = agent::LocalNode {
+            daemon: node.clone(),
+            port: host.config().options.port,
+            bridge: bridge.addresses.subscribe(),
+            on_listed: &|is_listed| {
+                let state = is_listed.then_some(()).ok_or_else(|| NOT_LISTED.to_owned());
+                readiness.set(Condition::InPeerList, state);
+            },
+        };
+        let RingIsLost = agent::run(api.clone(), &settings, local).await;
         tracing::warn!(
             "no node with the address ring is left: exiting, to create a new ring after the restart"
         );
@@ -99,13 +129,13 @@ pub(super) async fn run(parts: KubeTaskContext) {
         .as_ref()
         .map(|(current, restart)| password::follow(&api, &node, current.clone(), restart));
     let refilling = secret.is_some().then(|| password::keep_filled(&api));
-    let events = health::report_events(&api, &settings.node, &status);
+    let events = health::report_events(&api, &settings.node, &status, &readiness);
     let limits = retry("limit the bandwidth of inherited pods", || {
         weave_net::limit_inherited_pods(&api, &settings.node, &endpoints)
     });
 
     tokio::join!(
-        bridge,
+        network,
         limits,
         membership,
         policies,
@@ -114,52 +144,6 @@ pub(super) async fn run(parts: KubeTaskContext) {
         OptionFuture::from(refilling),
         events
     );
-}
-
-/// Gives the bridge its addresses in the pod network, and returns them separated by commas. The
-/// node is reported as not ready meanwhile.
-async fn expose_bridge(
-    settings: &KubeSettings,
-    endpoints: &Endpoints,
-    host: &HostHandle,
-    readiness: &watch::Sender<Readiness>,
-) -> String {
-    readiness.send_modify(|state| {
-        *state =
-            Err("the node has no address in the pod network yet: see 'weave doctor'".to_owned())
-    });
-    retry("give the bridge an address", || {
-        bridge::expose(&settings.expose, endpoints)
-    })
-    .await;
-
-    let addresses: Vec<_> = host
-        .addresses(Use::Expose)
-        .iter()
-        .map(|address| address.ip().to_string())
-        .collect();
-    addresses.join(",")
-}
-
-/// Removes Weave Net's firewall rules, and reports the node as ready once weave enforces the
-/// policies and has joined the other nodes.
-async fn finish_takeover(
-    api: &KubeApi,
-    settings: &KubeSettings,
-    takeover: &weave_net::NpcTakeover<'_>,
-) {
-    let become_ready = async {
-        if takeover.delay_readiness().await.is_ok() {
-            health::wait_joined(api, &settings.node, takeover.status, takeover.readiness).await;
-            takeover.readiness.send_modify(|state| *state = Ok(()));
-        }
-    };
-
-    #[expect(
-        clippy::let_underscore_must_use,
-        reason = "both fail only when the daemon is stopping"
-    )]
-    let _ = tokio::join!(takeover.remove_old_rules(), become_ready);
 }
 
 /// Passes changes to the objects that network policy depends on to the node, if policies are

@@ -4,7 +4,7 @@
 //! The BPF programs drop all its frames when the lease ends, even if no daemon runs. The daemon
 //! also closes the containers' ports, and removes the host's own addresses from the bridge. A host
 //! that was restored from a backup is treated the same way until its addresses are confirmed
-//! (control.md 8.8).
+//! (control.md 8.8), and so are the addresses that a Kubernetes node has lost (control.md 5.6).
 
 use std::time::Duration;
 
@@ -61,12 +61,14 @@ impl LeaseGuard {
 
         Some(match allowed {
             AddressUse::Unlimited => false,
-            AddressUse::Leased { .. } => port.identity().is_some_and(|identity| {
-                identity
-                    .addrs
-                    .iter()
-                    .any(|address| !allowed.allows(*address))
-            }),
+            AddressUse::AllBut(_) | AddressUse::Leased { .. } => {
+                port.identity().is_some_and(|identity| {
+                    identity
+                        .addrs
+                        .iter()
+                        .any(|address| !allowed.allows(*address))
+                })
+            }
             AddressUse::Forbidden => true,
         })
     }
@@ -80,7 +82,7 @@ impl LeaseGuard {
     pub(crate) fn write(&self, overlays: &mut Overlays) -> anyhow::Result<()> {
         let end = match &self.allowed {
             None => return Ok(()),
-            Some(AddressUse::Unlimited) => None,
+            Some(AddressUse::Unlimited | AddressUse::AllBut(_)) => None,
             Some(AddressUse::Forbidden) => Some(Duration::ZERO),
             Some(AddressUse::Leased { until, .. }) => Some(*until),
         };

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use weave_container_net::listeners::{self, MulticastReports};
 use weave_container_net::namespaces::NamespaceFinder;
 use weave_host_net::bridge::is_port;
+use weave_host_net::device_names::PROBE_END;
 use weave_netlink::link::Link;
 use weave_netlink::{Mac, NetError};
 use weave_node::NodeInput;
@@ -159,6 +160,7 @@ async fn read(
     let mut links = host.nl.ports(bridge).await?;
     // Skip the overlays' own ports, which are the ones with the bridge's "isolated" flag.
     links.retain(|link| link.running && !link.port.is_some_and(|port| port.isolated));
+    links.retain(|link| !link.name.starts_with(PROBE_END));
 
     let mut earlier = std::mem::take(ports);
     for link in links {

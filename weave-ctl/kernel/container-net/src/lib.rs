@@ -6,6 +6,7 @@
 //! [`secondary`] keep a container from bypassing network policy through its other interfaces.
 
 pub mod attach;
+pub mod bridge_probe;
 pub mod connections;
 pub mod container;
 mod container_file;

@@ -196,6 +196,18 @@ pub fn belongs_to(pid: u32, id: &str) -> Result<bool, NetError> {
     Ok(runtime_id(&live_thread(pid))?.is_some_and(|found| found == id))
 }
 
+/// Returns the processes of the container with this full ID. Reads all of `/proc`, and blocks.
+///
+/// # Errors
+/// If they cannot be listed.
+pub fn processes_of(id: &str) -> Result<Vec<u32>, NetError> {
+    let mut found = Vec::new();
+    for pid in pids().map_err(listing_failed)? {
+        found.extend(belongs_to(pid, id)?.then_some(pid));
+    }
+    Ok(found)
+}
+
 /// Returns the last container ID in the first line of `/proc/PID/cgroup` that has one:
 /// `/docker/ID`, `/system.slice/docker-ID.scope`, `…/cri-containerd-ID.scope`.
 fn id_in_cgroup(text: &str) -> Option<String> {

@@ -5,6 +5,8 @@
 //! On a Kubernetes node the rules of the policy controller stay in force until weave enforces the
 //! policies: see [`crate::weave_npc`].
 
+mod unlisted;
+
 use weave_netlink::{NetError, Netns};
 use weave_types::address::IpNetwork;
 
@@ -12,10 +14,12 @@ use crate::expose::network_of;
 use crate::iptables;
 use crate::nft::run_program;
 
+/// Program that lists the rules of iptables that are kept in nftables.
+const NFT_SAVE: &str = "iptables-nft-save";
 /// Programs that list and change rules, for each back end. Unlike `iptables -S`, listing with these
 /// doesn't create a missing table.
 pub(super) const PROGRAMS: [(&str, &str); 2] = [
-    ("iptables-nft-save", "iptables-nft-restore"),
+    (NFT_SAVE, "iptables-nft-restore"),
     ("iptables-legacy-save", "iptables-legacy-restore"),
 ];
 /// Rules for the packets that the policy controller has not accepted.
@@ -82,7 +86,12 @@ pub async fn lacks_masquerade(ns: &Netns, address: IpNetwork) -> Result<bool, Ne
 pub async fn restricts_exposure(ns: &Netns) -> Result<bool, NetError> {
     let mut saved = Vec::new();
     for (save, _) in PROGRAMS {
-        saved.push(list(ns, save).await?);
+        let rules = list(ns, save).await?;
+        // A chain that cannot be read may have restrictions.
+        if save == NFT_SAVE && unlisted::has_chain(ns, &rules, "WEAVE-EXPOSE").await? {
+            return Ok(true);
+        }
+        saved.push(rules);
     }
     Ok(saved.iter().any(|rules| has_expose_chain(rules))
         && saved.iter().any(|rules| has_restriction(rules)))
@@ -134,6 +143,9 @@ impl WeaveNetInstallation<'_> {
             if !script.is_empty() {
                 iptables::restore(ns, restore, script).await?;
                 tracing::info!("removed the iptables rules of Weave Net");
+            }
+            if save == NFT_SAVE {
+                unlisted::remove_rules(ns, &saved).await?;
             }
         }
 

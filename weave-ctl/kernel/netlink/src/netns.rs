@@ -15,7 +15,7 @@ use std::thread;
 
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
-use nix::sched::{CloneFlags, setns};
+use nix::sched::{CloneFlags, setns, unshare};
 use tokio::sync::oneshot;
 use weave_os::channel::SendOrDiscard as _;
 
@@ -63,6 +63,18 @@ impl Netns {
     /// [`NetError::NoNamespace`] if `/proc` is not accessible.
     pub fn current() -> Result<Self, NetError> {
         Self::open(Path::new("/proc/thread-self/ns/net"))
+    }
+
+    /// Creates a namespace that ends with its last handle.
+    ///
+    /// # Errors
+    /// If the kernel refuses.
+    pub async fn create() -> Result<Self, NetError> {
+        let create = || Ok(unshare(CloneFlags::CLONE_NEWNET).map(|()| Self::current())?);
+
+        Self::current()?
+            .try_run("create a network namespace", create)
+            .await?
     }
 
     /// Opens a namespace file such as `/run/netns/NAME` or `/proc/PID/ns/net`.

@@ -335,7 +335,7 @@ pub struct LostAddress {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub their_ident: String,
     /// Whether the container is kept disconnected, so that it doesn't use the address. Only
-    /// ephemeral hosts do this.
+    /// ephemeral hosts and Kubernetes nodes do this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_disconnected: bool,
     /// Time since the detection, in seconds.

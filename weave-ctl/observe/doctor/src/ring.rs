@@ -93,7 +93,7 @@ fn lost_addresses(view: &CheckInput<'_>, ipam: &Ipam, found: &mut Vec<Finding>) 
 
         let mut finding =
             Finding::problem(FindingCode::AddressLost, what).why(if lost.is_disconnected {
-                "the address was given away while this ephemeral host was absent"
+                "the address was given away while this host was absent"
             } else {
                 "two containers have the same address"
             });

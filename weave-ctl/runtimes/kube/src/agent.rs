@@ -37,19 +37,25 @@ const RETRY_S: std::ops::Range<f64> = 1.0..3.0;
 #[derive(Debug)]
 pub struct RingIsLost;
 
-/// Runs the agent until the ring is lost; errors are retried. `host_ready` completes once the ring
-/// exists and pods can use the network. It yields the addresses of the bridge, separated by commas.
-pub async fn run(
-    api: KubeApi,
-    settings: &KubeSettings,
-    daemon: NodeHandle,
-    port: u16,
-    host_ready: impl Future<Output = String>,
-) -> RingIsLost {
+/// What the agent knows of its node, and tells it.
+pub struct LocalNode<'a> {
+    pub daemon: NodeHandle,
+    /// Default port of peers.
+    pub port: u16,
+    /// Addresses of the bridge, separated by commas, once pods can use the network.
+    pub bridge: watch::Receiver<Option<String>>,
+    /// Receives whether the peer list has this peer, as that of an existing node.
+    pub on_listed: &'a (dyn Fn(bool) + Sync),
+}
+
+/// Runs the agent until the ring is lost; errors are retried.
+pub async fn run(api: KubeApi, settings: &KubeSettings, local: LocalNode<'_>) -> RingIsLost {
     let (sender, view) = watch::channel(NodesView::default());
+    let daemon = local.daemon.clone();
+
     tokio::select! {
         never = follow_nodes(&api, settings, &daemon, sender) => match never {},
-        lost = keep_in_sync(api.clone(), settings, daemon.clone(), port, view, host_ready) => lost,
+        lost = keep_in_sync(api.clone(), settings, local, view) => lost,
     }
 }
 
@@ -88,10 +94,8 @@ async fn follow_nodes(
 async fn keep_in_sync(
     api: KubeApi,
     settings: &KubeSettings,
-    daemon: NodeHandle,
-    port: u16,
+    mut local: LocalNode<'_>,
     mut view: watch::Receiver<NodesView>,
-    host_ready: impl Future<Output = String>,
 ) -> RingIsLost {
     let mut list_changes = api.watch(WatchedResource {
         fields: format!("metadata.name={CONFIG_MAP}"),
@@ -101,8 +105,9 @@ async fn keep_in_sync(
     let mut agent = Agent {
         api,
         settings,
-        daemon,
-        port,
+        daemon: local.daemon,
+        port: local.port,
+        on_listed: local.on_listed,
         nodes: ClusterNodes::default(),
         targets: None,
         peer: None,
@@ -110,7 +115,6 @@ async fn keep_in_sync(
         candidate: None,
     };
 
-    let mut host_ready = std::pin::pin!(host_ready);
     let mut list = None;
     let mut due = None;
     loop {
@@ -123,10 +127,11 @@ async fn keep_in_sync(
                     WatchChange::Delete(_) => None,
                 }));
             }
-            bridge = &mut host_ready, if agent.bridge.is_none() => agent.bridge = Some(bridge),
+            Ok(()) = local.bridge.changed() => {}
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                 let NodesView { nodes, own } = view.borrow().clone();
                 agent.nodes = nodes;
+                agent.bridge.clone_from(&local.bridge.borrow());
                 let progress = agent.step(own, list.clone()).await.unwrap_or_else(|error| {
                     if status(&error) != Some(CONFLICT) {
                         tracing::warn!(
@@ -161,6 +166,7 @@ struct Agent<'a> {
     daemon: NodeHandle,
     /// Default port of peers.
     port: u16,
+    on_listed: &'a (dyn Fn(bool) + Sync),
     nodes: ClusterNodes,
     /// Addresses that the daemon was last told to connect to.
     targets: Option<Vec<String>>,
@@ -187,6 +193,7 @@ impl Agent<'_> {
 
         // A deleted node must not change the peer list.
         if !self.nodes.contains(node) {
+            (self.on_listed)(false);
             return Ok(AgentProgress::Done);
         }
 
@@ -226,8 +233,10 @@ impl Agent<'_> {
             node: node.clone(),
         };
         if list.register(&own) {
+            (self.on_listed)(false);
             list = self.api.save(&list).await?;
         }
+        (self.on_listed)(true);
 
         if let Some(bridge) = self.bridge.as_deref()
             && self.nodes.network(node) != Some(bridge)

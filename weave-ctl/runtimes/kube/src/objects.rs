@@ -57,6 +57,8 @@ pub struct Metadata {
     pub labels: StringMap,
     pub annotations: StringMap,
     pub owner_references: Vec<OwnerReference>,
+    /// Time by the API server's clock, in a format that sorts as text.
+    pub creation_timestamp: String,
     /// Set once the object is being deleted.
     pub deletion_timestamp: Option<String>,
 }

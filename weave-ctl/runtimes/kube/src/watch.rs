@@ -3,9 +3,9 @@
 //! (<https://kubernetes.io/docs/reference/using-api/api-concepts/#efficient-detection-of-changes>).
 //!
 //! A `ResourceWatch` starts with a complete list, which gives it a position (a resource version),
-//! and then streams changes from there. After a broken connection it resumes from its position.
-//! After an error status from the server it drops the position and lists again, so the consumer
-//! never applies changes across a gap.
+//! and then streams changes from there. After an error it waits, and resumes from its position. Only
+//! if the server cannot serve that position does it list again, because lists are what overloads an
+//! API server.
 
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use anyhow::{Context as _, Result};
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use kube::api::{WatchEvent, WatchParams};
 use kube::core::Request;
+use kube::core::response::StatusDetails;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use weave_policy::kubernetes::WatchChange;
@@ -68,6 +69,7 @@ impl KubeApi {
             events: None,
             next_request: Instant::now(),
             has_listed: false,
+            delay: MIN_DELAY,
         };
 
         stream::unfold(watch, |mut watch| async {
@@ -85,6 +87,8 @@ struct ResourceWatch {
     events: Option<BoxStream<'static, kube::Result<WatchEvent<Value>>>>,
     next_request: Instant,
     has_listed: bool,
+    /// Delay after the next error. It grows until a watch has worked; a list doesn't count.
+    delay: Duration,
 }
 
 /// Point from which a watch continues.
@@ -102,22 +106,42 @@ fn advance_to(object: Value, version: &mut String) -> Value {
     prune(object)
 }
 
+/// Returns the server's description of an error.
+fn details(error: &anyhow::Error) -> Option<&StatusDetails> {
+    match error.downcast_ref()? {
+        kube::Error::Api(status) => status.details.as_ref(),
+        _ => None,
+    }
+}
+
+/// Returns whether an error means that a watch cannot resume from its position.
+fn needs_list(error: &anyhow::Error) -> bool {
+    // After the restore of a backup of etcd, the position lies in the server's future.
+    let mut causes = details(error).into_iter().flat_map(|all| &all.causes);
+    let is_too_new = causes.any(|cause| cause.reason == "ResourceVersionTooLarge");
+
+    // The kind may have been removed, and its objects with it.
+    is_too_new || matches!(status(error), Some(GONE | NOT_FOUND))
+}
+
+/// Returns the time for which the server has asked to be left alone.
+fn requested_delay(error: &anyhow::Error) -> Duration {
+    let seconds = details(error).map_or(0, |details| details.retry_after_seconds);
+
+    Duration::from_secs(seconds.into()).min(IDLE_TIMEOUT)
+}
+
 impl ResourceWatch {
     async fn next(&mut self) -> WatchChange {
-        let mut delay = MIN_DELAY;
-
         loop {
             let error = match self.step().await {
                 Ok(Some(change)) => return change,
-                Ok(None) => {
-                    delay = MIN_DELAY;
-                    continue;
-                }
+                Ok(None) => continue,
                 Err(error) => error,
             };
 
             self.events = None;
-            if status(&error).is_some() {
+            if needs_list(&error) {
                 self.position = None;
             }
 
@@ -127,8 +151,9 @@ impl ResourceWatch {
             }
 
             // Add jitter, so that the nodes don't all retry at the same moment.
-            sleep(delay.mul_f64(rand::random_range(0.5..1.0))).await;
-            delay = MAX_DELAY.min(2 * delay);
+            let jittered = self.delay.mul_f64(rand::random_range(0.5..1.0));
+            sleep(requested_delay(&error) + jittered).await;
+            self.delay = MAX_DELAY.min(2 * self.delay);
         }
     }
 
@@ -160,7 +185,12 @@ impl ResourceWatch {
             return Ok(None);
         };
 
-        match event? {
+        let event = event?;
+        if !matches!(event, WatchEvent::Error(_)) {
+            self.delay = MIN_DELAY;
+        }
+
+        match event {
             WatchEvent::Added(object) | WatchEvent::Modified(object) => {
                 Ok(Some(WatchChange::Upsert(advance_to(object, version))))
             }
@@ -211,5 +241,66 @@ impl ResourceWatch {
             is_confirmed = true;
             sleep(MAX_DELAY).await;
         }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use axum::Router;
+    use axum::extract::RawQuery;
+    use serde_json::json;
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    /// Watches at a server that ends each watch with this error, which a real one gives only under
+    /// overload or after a compaction. Returns whether each of the first requests was a watch, and
+    /// when it came.
+    async fn requests_after(error: Value, count: usize) -> Vec<(bool, Instant)> {
+        let (sender, mut received) = mpsc::unbounded_channel();
+        let server = Router::new().fallback(async move |RawQuery(query): RawQuery| {
+            let is_watch = query.unwrap().contains("watch=true");
+            sender.send((is_watch, Instant::now())).unwrap();
+
+            if is_watch {
+                format!("{}\n", json!({"type": "ERROR", "object": error}))
+            } else {
+                json!({"metadata": {"resourceVersion": "7"}, "items": []}).to_string()
+            }
+        });
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(axum::serve(listener, server).into_future());
+
+        let api = KubeApi(kube::Config::new(url.parse().unwrap()).try_into().unwrap());
+        let changes = api.watch(WatchedResource::at("/api/v1/pods"));
+        tokio::spawn(changes.for_each(async |_| ()));
+
+        let mut requests = Vec::new();
+        while requests.len() < count {
+            requests.extend(received.recv().await);
+        }
+        requests
+    }
+
+    #[tokio::test]
+    async fn an_overloaded_server_gets_no_new_list_and_its_pause() {
+        let error = json!({"code": 429, "details": {"retryAfterSeconds": 1}});
+
+        let requests = requests_after(error, 3).await;
+
+        let kinds: Vec<_> = requests.iter().map(|(is_watch, _)| *is_watch).collect();
+        assert_eq!(kinds, [false, true, true]);
+        assert!(requests[2].1 - requests[1].1 >= Duration::from_secs(1));
+    }
+
+    #[tokio::test]
+    async fn a_position_that_keeps_expiring_is_listed_again_ever_later() {
+        let requests = requests_after(json!({"code": GONE}), 7).await;
+
+        let kinds: Vec<_> = requests.iter().map(|(is_watch, _)| *is_watch).collect();
+        assert_eq!(kinds, [false, true, false, true, false, true, false]);
+        assert!(requests[6].1 - requests[5].1 >= 2 * MIN_DELAY);
     }
 }

@@ -13,8 +13,8 @@ use weave_types::name::PeerName;
 use super::{MAX_ENTRIES, Names};
 use crate::entry::{DnsEntryId, DnsEntryState};
 
-/// Time for which entries are retained: as long as the kernel keeps forwarding to a disconnected
-/// peer.
+/// Time for which entries are retained. It outlasts the restart of a daemon, but must be short,
+/// because the whole host may have failed.
 const RETENTION: Duration = Duration::from_secs(60);
 /// Once a returning peer has sent its first name, its retained entries stay this long while it
 /// sends the rest.

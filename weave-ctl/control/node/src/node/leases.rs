@@ -76,7 +76,10 @@ impl Node {
             }
         }
 
-        let mut allowed = AddressUse::Unlimited;
+        let given_up = self.allocator().map(Allocator::given_up_addresses);
+        let mut allowed = given_up
+            .filter(|given_up| !given_up.is_empty())
+            .map_or(AddressUse::Unlimited, AddressUse::AllBut);
         if self.hold.is_some() {
             allowed = AddressUse::Forbidden;
         } else if let Some(lease_server) = self.lease_server() {
@@ -221,6 +224,12 @@ fn log_change(old: Option<&AddressUse>, new: &AddressUse) {
         }
         (Some(AddressUse::Forbidden), AddressUse::Leased { .. }) => {
             tracing::info!("this ephemeral host has a lease")
+        }
+        (_, AddressUse::AllBut(lost)) => {
+            tracing::warn!(
+                count = lost.len(),
+                "disconnecting addresses that other nodes have taken over"
+            );
         }
         _ => {}
     }

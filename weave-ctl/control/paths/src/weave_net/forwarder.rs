@@ -382,7 +382,7 @@ mod tests {
 
         assert_eq!(forwarder.next_deadline(), at(0.0));
         assert_eq!(forwarder.tick(at(0.0)), [BEAT]);
-        assert_eq!(forwarder.next_deadline(), at(0.5));
+        assert_eq!(forwarder.next_deadline(), at(0.05));
 
         assert_eq!(forwarder.on_event(at(0.1), beat(ADDRESS)), [ACK]);
         assert_eq!(forwarder.on_event(at(0.2), beat(ADDRESS)), [], "once only");

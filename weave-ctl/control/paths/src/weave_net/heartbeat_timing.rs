@@ -15,6 +15,9 @@ use std::time::Duration;
 use weave_types::fallback::HeartbeatProblem;
 use weave_types::{Now, next_multiple};
 
+/// Interval during the first [`FAST_INTERVAL`]. Weave Net drops a heartbeat that arrives before it has
+/// finished its side of the handshake, and a migrating host has no traffic until the next one.
+const FIRST_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval until the remote has acknowledged a heartbeat.
 const FAST_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval after the first acknowledgement, and while the path is unhealthy.
@@ -28,6 +31,7 @@ pub(crate) struct HeartbeatTiming {
     established: bool,
     healthy: bool,
     acknowledged_remote: bool,
+    created: Now,
     next_heartbeat: Now,
     timeout: Option<Now>,
 }
@@ -49,6 +53,7 @@ impl HeartbeatTiming {
             established: false,
             healthy: true,
             acknowledged_remote: false,
+            created: now,
             next_heartbeat: now,
             timeout: Some(now + TIMEOUT),
         }
@@ -99,9 +104,14 @@ impl HeartbeatTiming {
 
         let is_due = self.next_heartbeat <= now;
         if is_due {
-            let is_new = self.healthy && !self.established;
-            self.next_heartbeat =
-                next_multiple(now, if is_new { FAST_INTERVAL } else { SLOW_INTERVAL });
+            let interval = if self.established || !self.healthy {
+                SLOW_INTERVAL
+            } else if now < self.created + FAST_INTERVAL {
+                FIRST_INTERVAL
+            } else {
+                FAST_INTERVAL
+            };
+            self.next_heartbeat = next_multiple(now, interval);
         }
         is_due
     }
@@ -157,10 +167,10 @@ mod tests {
         let mut early = HeartbeatTiming::new(at(1.0));
         let mut late = HeartbeatTiming::new(at(1.13));
 
-        early.tick(at(1.0));
-        late.tick(at(1.13));
+        early.tick(at(2.0));
+        late.tick(at(2.13));
 
         assert_eq!(early.next_deadline(), late.next_deadline());
-        assert!(late.next_deadline() > at(1.13));
+        assert!(late.next_deadline() > at(2.13));
     }
 }

@@ -3,28 +3,48 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use tokio::sync::watch;
 use weave_api_types::v1::addresses::AddressUse;
 use weave_endpoints::host::AddHostAddresses;
 use weave_endpoints::{Endpoints, WantedAddress};
+use weave_firewall::gateway::Use;
 
 /// Maximum wait for an address, after which the caller reports the problem and tries again.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Exposes the addresses requested by `words`, the content of `WEAVE_EXPOSE_IP`. Calling it again
-/// yields the same addresses.
-pub(super) async fn expose(words: &[String], endpoints: &Endpoints) -> Result<()> {
-    let (wanted, masquerade) = parse(words).context("invalid WEAVE_EXPOSE_IP")?;
-    endpoints.control().node.prime().await?;
-    let request = AddHostAddresses {
-        wanted,
-        purpose: AddressUse::Expose,
-        with_dns: false,
-        masquerade,
-        route: true,
-        name: None,
-    };
-    endpoints.add_host_addresses(request, Some(TIMEOUT)).await?;
-    Ok(())
+/// The node's bridge.
+pub(super) struct NodeBridge<'a> {
+    /// Content of `WEAVE_EXPOSE_IP`.
+    pub(super) words: &'a [String],
+    pub(super) endpoints: &'a Endpoints,
+    /// Addresses of the bridge, separated by commas; `None` until it has them.
+    pub(super) addresses: watch::Sender<Option<String>>,
+}
+
+impl NodeBridge<'_> {
+    /// Gives the bridge its addresses. A repetition yields the same ones, unless they were lost.
+    pub(super) async fn expose(&self) -> Result<()> {
+        let (wanted, masquerade) = parse(self.words).context("invalid WEAVE_EXPOSE_IP")?;
+        let control = self.endpoints.control();
+        control.node.prime().await?;
+
+        let request = AddHostAddresses {
+            wanted,
+            purpose: AddressUse::Expose,
+            with_dns: false,
+            masquerade,
+            route: true,
+            name: None,
+        };
+        self.endpoints
+            .add_host_addresses(request, Some(TIMEOUT))
+            .await?;
+
+        let exposed = control.host.addresses(Use::Expose);
+        let exposed: Vec<_> = exposed.iter().map(|own| own.ip().to_string()).collect();
+        self.addresses.send_replace(Some(exposed.join(",")));
+        Ok(())
+    }
 }
 
 /// Parses `WEAVE_EXPOSE_IP` as arguments of `weave expose`, because Weave Net passes the variable

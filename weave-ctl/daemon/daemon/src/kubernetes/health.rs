@@ -3,17 +3,24 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use weave_api::http::Readiness;
 use weave_api_types::State;
 use weave_api_types::policy::TOO_LARGE;
 use weave_compat::http::StatusSource;
+use weave_container_net::bridge_probe::BridgeProbe;
 use weave_kube::api::{KubeApi, KubeEventSubject, cause};
+use weave_netlink::NetError;
 use weave_node::ReportDetail;
+use weave_process::ticks;
+use weave_reconciler::HostHandle;
+use weave_types::address::Cidr;
+
+use super::readiness::{Condition, NodeReadiness};
 
 /// Interval of the checks until the node has joined.
 const JOIN_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between two probes of the bridge.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which problems are looked for.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// Time for which a finding must persist before it is reported. Brief findings are normal during
@@ -22,6 +29,8 @@ const LASTING: Duration = Duration::from_secs(40);
 /// Findings that are not reported, because their advice is wrong in Kubernetes: it knows which
 /// nodes are down, and their addresses are reclaimed automatically.
 const NOT_FOR_NODES: [&str; 3] = ["owner-unreachable", "target-unreachable", "peers-lost"];
+/// ID of the finding that the node is not ready. `kubectl weave migrate` looks for its Event.
+const NOT_READY: &str = "not-ready";
 /// Interval at which an Event is repeated. Kubernetes forgets it after an hour.
 const REPEAT: Duration = Duration::from_secs(30 * 60);
 /// Maximum number of Events in one check.
@@ -34,7 +43,7 @@ pub(super) async fn wait_joined(
     api: &KubeApi,
     node: &str,
     status: &StatusSource,
-    readiness: &watch::Sender<Readiness>,
+    readiness: &NodeReadiness,
 ) {
     for round in 0u32.. {
         let report = (status.report)(ReportDetail::Metrics).await;
@@ -53,15 +62,61 @@ pub(super) async fn wait_joined(
                 }
                 Err(error) => format!("this node reaches no other: {}", cause(&error)),
             };
-            readiness.send_modify(|state| *state = Err(why));
+            readiness.set(Condition::Joined, Err(why));
         }
         sleep(JOIN_INTERVAL).await;
     }
 }
 
-/// Reports the problems and warnings of `weave doctor` as Events on the node. A pod that is blocked
-/// because its rules are too large gets an Event of its own. Runs forever.
-pub(super) async fn report_events(api: &KubeApi, node: &str, status: &StatusSource) {
+/// Keeps sending probes the way that a pod's packets take through the node's firewall. The way to
+/// other nodes has probes of its own. Runs forever.
+pub(super) async fn probe_bridge(host: &HostHandle, readiness: &NodeReadiness) {
+    // Without address allocation, the pods' addresses are unknown.
+    let Some(range) = host.config().range else {
+        return readiness.set(Condition::ProbePasses, Ok(()));
+    };
+
+    let mut probe = None;
+    loop {
+        let passed = send_probe(host, range, &mut probe).await;
+        let passed = passed.map_err(|error| {
+            format!(
+                "a probe between two pods of this node fails ({error}): look for rules that drop \
+                 forwarded packets with 'weave doctor' and 'nft list ruleset'"
+            )
+        });
+
+        readiness.set(Condition::ProbePasses, passed);
+        ticks::wait(PROBE_INTERVAL).await;
+    }
+}
+
+async fn send_probe(
+    host: &HostHandle,
+    range: Cidr,
+    probe: &mut Option<BridgeProbe>,
+) -> Result<(), NetError> {
+    if let Some(probe) = probe
+        && probe.exchange().await.is_ok()
+    {
+        return Ok(());
+    }
+
+    // Try new interfaces before blaming the firewall, because the bridge may have been replaced.
+    let bridge = &host.config().options.weave_bridge;
+    let connected = BridgeProbe::connect(host.netlink(), bridge, range).await?;
+    probe.insert(connected).exchange().await
+}
+
+/// Reports the problems and warnings of `weave doctor`, and the reason why the node is not ready, as
+/// Events on the node. A pod that is blocked because its rules are too large gets an Event of its
+/// own. Runs forever.
+pub(super) async fn report_events(
+    api: &KubeApi,
+    node: &str,
+    status: &StatusSource,
+    readiness: &NodeReadiness,
+) {
     let mut sent = BTreeMap::<_, Instant>::new();
     let mut since = BTreeMap::<_, Instant>::new();
     loop {
@@ -89,7 +144,11 @@ pub(super) async fn report_events(api: &KubeApi, node: &str, status: &StatusSour
             no_portmap: weave_cni::directories::missing_portmap(),
             ..Default::default()
         };
-        for (id, text) in weave_doctor::lasting(&report, facts) {
+        let not_ready = readiness.obstacle().map(|why| (NOT_READY, why));
+        for (id, text) in not_ready
+            .into_iter()
+            .chain(weave_doctor::lasting(&report, facts))
+        {
             let first = *since
                 .entry(id)
                 .or_insert(earlier.get(id).copied().unwrap_or_else(Instant::now));

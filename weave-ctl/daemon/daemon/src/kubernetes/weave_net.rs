@@ -3,18 +3,16 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use tokio::sync::watch;
-use weave_api::http::Readiness;
 use weave_compat::http::StatusSource;
 use weave_endpoints::{Endpoints, Runtime};
 use weave_firewall::weave_net_rules::WeaveNetInstallation;
-use weave_firewall::weave_npc::NpcRules;
 use weave_kube::api::KubeApi;
 use weave_node::{ReportDetail, RequestError};
 use weave_node_handle::NodeHandle;
 use weave_reconciler::HostHandle;
 
-use super::retry;
+use super::RETRY_DELAY;
+use super::readiness::{Condition, NodeReadiness};
 
 /// Interval between checks whether weave enforces the policies.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -51,44 +49,26 @@ pub(super) struct NpcTakeover<'a> {
     pub(super) node: &'a NodeHandle,
     pub(super) host: &'a HostHandle,
     pub(super) status: &'a StatusSource,
-    pub(super) readiness: &'a watch::Sender<Readiness>,
+    pub(super) readiness: &'a NodeReadiness,
     /// Whether weave has to enforce policies at all (`EXPECT_NPC`).
     pub(super) enforces_policies: bool,
 }
 
 impl NpcTakeover<'_> {
-    /// If the rules of `weave-npc` are still active, waits until weave's own rules are in force.
-    /// The node is not ready until then, which pauses a rollout.
+    /// Waits until weave's policies are in force, and then removes Weave Net's rules, if there are
+    /// any. The node is not ready until both are done, which pauses a rollout.
     ///
     /// # Errors
     /// If the daemon stops.
-    pub(super) async fn delay_readiness(&self) -> Result<(), RequestError> {
-        if !self.enforces_policies {
-            return Ok(());
-        }
-        // Rules that cannot be read may be active.
-        let rules = NpcRules::read(self.host.netlink().ns()).await;
-        if rules.is_ok_and(|rules| !rules.are_active()) {
-            return Ok(());
-        }
-
-        while let Some(why) = self.obstacle().await? {
-            let text = format!("the last rules of weave-npc are still in force, because {why}");
-            self.readiness.send_modify(|state| *state = Err(text));
+    pub(super) async fn run(&self) -> Result<(), RequestError> {
+        while self.enforces_policies
+            && let Some(why) = self.obstacle().await?
+        {
+            let text = format!("the node keeps its last policy rules, because {why}");
+            self.readiness.set(Condition::PoliciesLoaded, Err(text));
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-
-        Ok(())
-    }
-
-    /// Removes Weave Net's rules, if there are any, as soon as weave's are in force.
-    ///
-    /// # Errors
-    /// If the daemon stops.
-    pub(super) async fn remove_old_rules(&self) -> Result<(), RequestError> {
-        while self.enforces_policies && self.obstacle().await?.is_some() {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        self.readiness.set(Condition::PoliciesLoaded, Ok(()));
 
         let ns = self.host.netlink().ns();
         let options = &self.host.config().options;
@@ -97,10 +77,13 @@ impl NpcTakeover<'_> {
             port: options.port,
             is_kubernetes: true,
         };
-        retry("remove the rules of Weave Net", || async {
-            Ok(installation.remove_rules(ns).await?)
-        })
-        .await;
+        while let Err(error) = installation.remove_rules(ns).await {
+            tracing::warn!(%error, "cannot remove the rules of Weave Net, trying again");
+            let text = format!("the rules of Weave Net may still be in force: {error}");
+            self.readiness.set(Condition::OldRulesGone, Err(text));
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        self.readiness.set(Condition::OldRulesGone, Ok(()));
 
         Ok(())
     }

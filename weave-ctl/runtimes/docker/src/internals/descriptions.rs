@@ -90,7 +90,15 @@ mod tests {
     #[test]
     fn a_description_follows_both_of_its_files() {
         let directory = tempfile::tempdir().unwrap();
-        let write = |name: &str, content: serde_json::Value| {
+        let write = |name: &str, changes| {
+            let mut all = crate::inspect::tests::inspection(changes);
+            all["ID"] = all["Id"].take();
+
+            let content = if name == CONFIG {
+                &all
+            } else {
+                &all["HostConfig"]
+            };
             weave_os::file::replace(&directory.path().join(name), content.to_string()).unwrap();
         };
         let mut cache = DescriptionCache::default();
@@ -98,24 +106,17 @@ mod tests {
             let found = cache.get(directory.path()).unwrap();
             found.map(|found| format!("{} {}", found.name, found.network_mode))
         };
-        let id = "ab".repeat(32);
 
-        write(
-            CONFIG,
-            json!({"ID": id, "Name": "/one", "State": {"Running": false}}),
-        );
+        write(CONFIG, json!({"Name": "/one"}));
         assert_eq!(read(), None);
 
-        write(HOST_CONFIG, json!({"NetworkMode": "shop"}));
+        write(HOST_CONFIG, json!({"HostConfig": {"NetworkMode": "shop"}}));
         assert_eq!(read().unwrap(), "one shop");
 
-        write(
-            CONFIG,
-            json!({"ID": id, "Name": "/two", "State": {"Running": false}}),
-        );
+        write(CONFIG, json!({"Name": "/two"}));
         assert_eq!(read().unwrap(), "two shop");
 
-        write(HOST_CONFIG, json!({"NetworkMode": "none"}));
+        write(HOST_CONFIG, json!({"HostConfig": {"NetworkMode": "none"}}));
         assert_eq!(read().unwrap(), "two none");
 
         std::fs::remove_file(directory.path().join(CONFIG)).unwrap();

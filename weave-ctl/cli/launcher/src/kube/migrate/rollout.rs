@@ -22,6 +22,8 @@ const ROLLBACK_DAEMON_SET: &str = "weave-rollback";
 const TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a pod has to stay ready, since a pod that fails at startup can look ready for a moment.
 const SETTLING_TIME: Duration = Duration::from_secs(3);
+/// Time after which the reason why a pod is not ready is looked for.
+const PATIENCE: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Grace period of Weave Net's pod. If Weave Net ignores SIGTERM, it keeps running this long while
 /// weave's pod starts.
@@ -215,7 +217,7 @@ impl Rollout<'_> {
             return Ok(());
         }
 
-        let deadline = Instant::now() + TIMEOUT;
+        let began = Instant::now();
         let mut ready_since = None;
 
         loop {
@@ -224,6 +226,9 @@ impl Rollout<'_> {
                 nodes.contains(&pod.spec.node_name.as_str()) && !pod.spec.needs_migration()
             });
             check_for_failures(&pods)?;
+            if daemon_set == DAEMON_SET && began.elapsed() > PATIENCE {
+                self.check_for_objections(&pods)?;
+            }
 
             let mut waiting = nodes.to_vec();
             waiting.retain(|node| {
@@ -235,7 +240,7 @@ impl Rollout<'_> {
                 if ready_since.get_or_insert_with(Instant::now).elapsed() >= SETTLING_TIME {
                     return Ok(());
                 }
-            } else if Instant::now() > deadline {
+            } else if began.elapsed() > TIMEOUT {
                 bail!(
                     "The pod of {daemon_set} is still not ready on {}. To see why: kubectl -n {NAMESPACE} describe pods -l name={daemon_set}",
                     list(waiting)
@@ -246,6 +251,34 @@ impl Rollout<'_> {
 
             sleep(POLL_INTERVAL);
         }
+    }
+
+    /// Fails with the reason that a daemon has given for staying unready.
+    fn check_for_objections(&self, pods: &[Pod]) -> Outcome {
+        // The Events of nodes are in the namespace `default`.
+        let selector = "--field-selector=reason=WeaveNotReady";
+        let events: Vec<Value> = self
+            .kubectl
+            .list(&["events", "--namespace=default", selector])?;
+
+        for pod in pods.iter().filter(|pod| !pod.is_ready()) {
+            let node = &pod.spec.node_name;
+            let latest = events
+                .iter()
+                .filter(|event| event["involvedObject"]["name"] == *node)
+                .filter_map(|event| {
+                    let time = event["metadata"]["creationTimestamp"].as_str()?;
+                    Some((time, event["message"].as_str()?))
+                })
+                .max();
+
+            if let Some((time, why)) = latest
+                && time >= pod.metadata.creation_timestamp.as_str()
+            {
+                bail!("weave runs on {node}, but is not ready: {why}");
+            }
+        }
+        Ok(())
     }
 
     fn pods_of(&self, daemon_set: &str) -> Result<Vec<Pod>, Failure> {
