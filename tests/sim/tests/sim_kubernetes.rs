@@ -183,8 +183,8 @@ fn a_peer_without_a_key_is_a_member_while_its_address_is_listed() {
 
 #[test]
 fn a_node_without_its_daemon_is_forwarded_to_until_it_is_deleted_or_loses_its_addresses() {
-    for is_deleted in [true, false] {
-        let mut world = cluster(0, false);
+    for (has_password, is_deleted) in [(true, true), (true, false), (false, true), (false, false)] {
+        let mut world = cluster(0, has_password);
         world.start_container(DELETED, "web");
         world.run(10);
 

@@ -37,7 +37,7 @@ const RETRY_S: std::ops::Range<f64> = 1.0..3.0;
 #[derive(Debug)]
 pub struct RingIsLost;
 
-/// What the agent knows of its node, and tells it.
+/// The agent's connection to the rest of its daemon.
 pub struct LocalNode<'a> {
     pub daemon: NodeHandle,
     /// Default port of peers.
