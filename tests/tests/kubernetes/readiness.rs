@@ -15,6 +15,8 @@ use super::{ATTEMPT, ping, reach, step, with_cluster};
 
 /// Rule of another program, after which iptables cannot list its table.
 const NATIVE_RULE: &str = "nft add rule ip filter FORWARD ip saddr . tcp dport '{ 198.51.100.7 . 22 }' ct state new counter";
+/// Makes iptables accept forwarded packets by default, which it doesn't on the lab's nodes.
+const ACCEPT_BY_DEFAULT: &str = "nft chain ip filter FORWARD '{ policy accept; }'";
 /// Table of another program that drops all forwarded packets.
 const STRICT_TABLE: &str = "nft 'table inet strict { chain forward { type filter hook forward priority 0; policy drop; }; }'";
 
@@ -29,8 +31,9 @@ fn a_migration_stops_at_a_node_whose_firewall_drops_pods_and_passes_one_that_ipt
             weave_net::start(cluster, Installer::Upstream, [pod_spec("web", "h2")])?;
         let laptop = Laptop::new(cluster)?;
         laptop.follow_migration_guide(&["1."])?;
-        h1.sh(STRICT_TABLE)?;
-        h3.sh(NATIVE_RULE)?;
+        // weave adds no rules to such a table, so its default decides.
+        h1.sh(NATIVE_RULE)?;
+        h3.sh(NATIVE_RULE).and(h3.sh(ACCEPT_BY_DEFAULT))?;
 
         step(
             "the migration stops at the first node, and says why",
@@ -38,7 +41,8 @@ fn a_migration_stops_at_a_node_whose_firewall_drops_pods_and_passes_one_that_ipt
                 let printed = laptop.sh("! kubectl weave migrate --all 2>&1")?;
                 ensure!(
                     printed
-                        .contains("weave runs on h1, but is not ready: a probe between two pods"),
+                        .contains("weave runs on h1, but is not ready: a probe between two pods")
+                        && printed.contains("timed out"),
                     "{printed}"
                 );
                 ensure!(
@@ -49,7 +53,7 @@ fn a_migration_stops_at_a_node_whose_firewall_drops_pods_and_passes_one_that_ipt
             },
         )?;
         step("it goes on after the repair", || {
-            h1.sh("nft delete table inet strict")?;
+            h1.sh(ACCEPT_BY_DEFAULT)?;
             wait_ready(h1)?;
             laptop.follow_migration_guide(&["4."])?;
             cluster.wait_network()

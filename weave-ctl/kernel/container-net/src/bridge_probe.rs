@@ -5,6 +5,7 @@
 //! The two ends are network namespaces without a name or a process, so they vanish with the daemon.
 //! They send no ARP and get no floods, and their frames never leave the host.
 
+use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::time::Duration;
@@ -71,7 +72,15 @@ impl BridgeProbe {
             server.send_to(&[], sender)?;
             client.recv(&mut []).map(drop)
         };
-        self.client.ns.try_run("receive the probe", exchange).await
+        // A socket reports its timeout as "Resource temporarily unavailable".
+        let explain = |error: io::Error| match error.kind() {
+            io::ErrorKind::WouldBlock => io::ErrorKind::TimedOut.into(),
+            _ => error,
+        };
+
+        let ns = &self.client.ns;
+        ns.try_run("receive the probe", move || exchange().map_err(explain))
+            .await
     }
 }
 
