@@ -176,7 +176,7 @@ mod tests {
     fn heartbeats_are_frequent_until_the_first_acknowledgement() {
         let mut path = HeartbeatPath::new(at(0.0), UID, ADDRESS);
         assert_eq!(path.tick(at(0.0)), [HeartbeatAction::SendHeartbeat]);
-        assert_eq!(path.next_deadline(), at(0.5));
+        assert_eq!(path.next_deadline(), Duration::from_millis(50));
         assert!(!path.usable());
 
         assert_eq!(
