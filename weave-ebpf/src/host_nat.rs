@@ -21,7 +21,10 @@ use crate::packet::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_NO_OPTIONS};
 
 /// Offset of the flags in a TCP header, in bytes.
 const TCP_FLAGS: usize = 13;
-const FIN_SYN_RST: u8 = 0x07;
+const FIN: u8 = 0x01;
+const SYN: u8 = 0x02;
+const RST: u8 = 0x04;
+const PSH: u8 = 0x08;
 /// Bits of the second word of an IPv4 header that mark a fragment: "more fragments" and the offset.
 const FRAGMENT: u32 = 0x3fff;
 /// Lifetime of a bypass permission in kernel ticks, which is 2 to 20 s. It must be below the 30 s
@@ -105,13 +108,13 @@ fn skips_bridge(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
     };
 
     let ports: u32 = ctx.load(at).ok()?;
-    let is_border = match protocol {
+    let flags = match protocol {
         // The first byte is the ICMPv6 type. Only errors (below 128) need the bridge, because they
         // may quote a translated packet. ICMP for IPv4 always takes the bridge, because Weave Net's
         // policies filter it there until weave enforces its own.
         ICMPV6 => return Some(ports as u8 >= 128),
-        TCP => ctx.load::<u8>(at + TCP_FLAGS).ok()? & FIN_SYN_RST != 0,
-        UDP => false,
+        TCP => ctx.load::<u8>(at + TCP_FLAGS).ok()?,
+        UDP => PSH,
         _ => return None,
     };
 
@@ -131,13 +134,26 @@ fn skips_bridge(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
         let is_live = found >> 32 != 0 && now.wrapping_sub(found as u32) < LIFETIME;
         let is_ours = (found ^ hash) >> 32 == 0;
 
-        if is_border && is_ours {
-            slot.write_volatile(0);
-        } else if permit && !is_border && !is_live {
-            slot.write_volatile((hash >> 32 << 32) | u64::from(now));
+        let granted_at = |tick: u32| (hash >> 32 << 32) | u64::from(tick);
+
+        if flags & (FIN | RST) != 0 {
+            if is_ours {
+                slot.write_volatile(0);
+            }
+        } else if flags & SYN != 0 {
+            // An expired permission, which the ACK that completes the handshake renews.
+            if is_ours || !is_live {
+                slot.write_volatile(granted_at(now.wrapping_sub(LIFETIME)));
+            }
+        } else if is_live {
+            return Some(is_ours);
+        } else if permit && (is_ours || flags & PSH != 0) {
+            // The last ACK of a connection gets no slot. On a busy node, closed connections would
+            // otherwise occupy all of them.
+            slot.write_volatile(granted_at(now));
         }
 
-        Some(is_live && is_ours && !is_border)
+        Some(false)
     }
 }
 
