@@ -14,6 +14,7 @@ mod tenants;
 mod tools;
 mod traffic;
 mod updates;
+mod watches;
 mod weave_net;
 
 use std::net::{IpAddr, SocketAddr};
