@@ -289,6 +289,30 @@ fn an_adoption_survives_a_restart() {
 }
 
 #[test]
+fn a_node_knows_that_its_addresses_are_in_doubt_before_their_new_owner_answers() {
+    let mut net = two_clusters();
+    net.allocators[1].config.disconnects_refused = true;
+    let count = |net: &AllocatorNetwork, wanted| {
+        let states = net.allocators[1].recoveries().into_values();
+        states.filter(|state| *state == wanted).count()
+    };
+    assert!(net.allocators[1].recoveries().is_empty());
+
+    net.cut_off(0);
+    net.at(1, |a, out| a.adopt(out, 9, Some("host1")));
+    assert!(count(&net, crate::Recovery::Pending) >= 2);
+    assert_eq!(count(&net, crate::Recovery::GivenUp), 0);
+
+    net.cut_off.clear();
+    net.out.known.insert(peer(0));
+    net.gossip();
+    net.out.now += Duration::from_secs(5);
+    net.at(1, |a, out| a.tick(out));
+    assert_eq!(count(&net, crate::Recovery::Pending), 0);
+    assert_eq!(count(&net, crate::Recovery::GivenUp), 2);
+}
+
+#[test]
 fn a_ring_of_another_range_cannot_be_adopted() {
     let mut net = AllocatorNetwork::new(SUBNET, 0, &[seed(0), seed(1)]);
     net.allocators[1] = Allocator::new(config(1, "10.3.0.0/24", InitMode::default()), None);

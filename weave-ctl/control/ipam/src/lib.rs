@@ -99,5 +99,6 @@ pub mod takeover_channel;
 mod takeover_tests;
 mod versions;
 
+pub use orphans::Recovery;
 pub use owned::OwnerKind;
 pub use removal::IfReachable;

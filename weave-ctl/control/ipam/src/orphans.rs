@@ -54,6 +54,15 @@ pub(super) struct LostAddress {
     pub(crate) since: Now,
 }
 
+/// How far the recovery of an orphaned address has got on a Kubernetes node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Recovery {
+    /// Its new owner has not answered yet.
+    Pending,
+    /// Its new owner has refused to return it, so it is disconnected.
+    GivenUp,
+}
+
 impl Allocator {
     /// Returns whether `addr` is in use on this host while the ring assigns it to another peer.
     pub(super) fn is_orphan(&self, addr: Address) -> bool {
@@ -125,6 +134,23 @@ impl Allocator {
 
         requested
             .filter(|addr| self.is_given_up(*addr) && self.owned.owner(*addr).is_some())
+            .collect()
+    }
+
+    /// Returns the addresses in use here that the ring assigns to other peers.
+    #[must_use]
+    pub fn recoveries(&self) -> BTreeMap<Address, Recovery> {
+        let state = |addr| {
+            if self.is_given_up(addr) {
+                Recovery::GivenUp
+            } else {
+                Recovery::Pending
+            }
+        };
+
+        let orphans = self.orphans().into_iter();
+        orphans
+            .map(|(_, cidr)| (cidr.addr, state(cidr.addr)))
             .collect()
     }
 

@@ -1,5 +1,6 @@
 //! Requests of clients, and their answers.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use weave_api_types::v1::cluster::{
     Recovered, Revoked,
 };
 use weave_api_types::v1::{self, ErrorCode};
+use weave_ipam::Recovery;
 use weave_ipam::adopt::AdoptionOutcome;
 pub use weave_ipam::operations::RequestId;
 use weave_ipam::operations::{AddressPreference, ClaimOptions, IpamError};
@@ -62,6 +64,8 @@ pub enum NodeRequest {
     AddressesOf(OwnerId),
     /// Returns all owners: [`Reply::Owners`].
     Owners,
+    /// Returns the addresses in use here that belong to other peers: [`Reply::Recoveries`].
+    Recoveries,
     /// Releases one address of an owner, or all if `addr` is `None`, and removes their DNS names.
     Release {
         owner: OwnerId,
@@ -275,6 +279,7 @@ replies! {
     Addresses(Vec<Cidr>),
     /// Owners with their addresses.
     Owners(Vec<(OwnerId, Vec<Cidr>)>),
+    Recoveries(BTreeMap<Address, Recovery>),
     Adopted(AdoptionOutcome),
     /// Number of addresses that were taken over; `None` without address allocation.
     Removed(Option<u32>),

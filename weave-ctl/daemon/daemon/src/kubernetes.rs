@@ -30,7 +30,7 @@ use weave_reconciler::HostHandle;
 
 use self::bridge::NodeBridge;
 use self::lost_addresses::LostAddresses;
-use self::readiness::{Condition, NOT_LISTED, NodeReadiness};
+use self::readiness::{Condition, NodeReadiness};
 use self::weave_net::NpcTakeover;
 
 /// Delay before a failed step is repeated.
@@ -69,8 +69,9 @@ pub(super) async fn run(parts: KubeTaskContext) {
     let bridge = NodeBridge {
         words: &settings.expose,
         endpoints: &endpoints,
-        addresses: watch::Sender::new(None),
+        addresses: watch::Sender::default(),
     };
+    let (is_listed, mut listed) = watch::channel(false);
 
     let network = async {
         retry("give the bridge an address", || bridge.expose()).await;
@@ -82,10 +83,6 @@ pub(super) async fn run(parts: KubeTaskContext) {
             status: &status,
             readiness: &readiness,
             enforces_policies: settings.policies,
-        };
-        let join = async {
-            health::wait_joined(&api, &settings.node, &status, &readiness).await;
-            readiness.set(Condition::Joined, Ok(()));
         };
         let probe = async {
             // The frozen rules of `weave-npc` would drop the probe, as they do a new pod's packets.
@@ -100,6 +97,22 @@ pub(super) async fn run(parts: KubeTaskContext) {
             bridge: &bridge,
             readiness: &readiness,
         };
+        // A deleted node returns with an outdated ring, so check its addresses once it has heard
+        // from another node.
+        let join = async {
+            while listed.wait_for(|is_listed| *is_listed).await.is_ok() {
+                readiness.set(Condition::InPeerList, Ok(()));
+                health::wait_joined(&api, &settings.node, &status, &readiness).await;
+                if lost.check().await.is_err() {
+                    return;
+                }
+                readiness.set(Condition::Joined, Ok(()));
+
+                let _stopping = listed.changed().await;
+                readiness.reset(Condition::InPeerList);
+                readiness.reset(Condition::Joined);
+            }
+        };
         tokio::join!(join, probe, lost.follow());
     };
 
@@ -108,10 +121,7 @@ pub(super) async fn run(parts: KubeTaskContext) {
             daemon: node.clone(),
             port: host.config().options.port,
             bridge: bridge.addresses.subscribe(),
-            on_listed: &|is_listed| {
-                let state = is_listed.then_some(()).ok_or_else(|| NOT_LISTED.to_owned());
-                readiness.set(Condition::InPeerList, state);
-            },
+            is_listed,
         };
         let RingIsLost = agent::run(api.clone(), &settings, local).await;
         tracing::warn!(

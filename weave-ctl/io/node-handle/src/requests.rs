@@ -6,6 +6,7 @@
 //! cluster membership and network policy. Most of those that write to the disk retry after a failed
 //! save.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use weave_api_types::v1::cluster::{
     AppliedRevocation, ChangeGrants, FinishPassword, HostGrants, Invitation, InvitationList,
     LockCluster, Locked, PasswordFinished, PasswordProgress, Recovered, Revoked,
 };
+use weave_ipam::Recovery;
 use weave_ipam::adopt::AdoptionOutcome;
 use weave_ipam::operations::{AddressPreference, ClaimOptions};
 use weave_membership::roster::{Fingerprint, SecretKey};
@@ -263,6 +265,14 @@ impl NodeHandle {
     /// If allocation is disabled, or the disk fails.
     pub async fn owners(&self) -> Result<Vec<(OwnerId, Vec<Cidr>)>, RequestError> {
         self.ask_with_retry(|| NodeRequest::Owners).await
+    }
+
+    /// Returns the addresses in use on this host that the ring assigns to other peers.
+    ///
+    /// # Errors
+    /// If the daemon stops.
+    pub async fn recoveries(&self) -> Result<BTreeMap<Address, Recovery>, RequestError> {
+        self.ask(NodeRequest::Recoveries).await
     }
 
     /// Releases an owner's address `addr`, or all its addresses if that is `None`, and removes the

@@ -10,6 +10,7 @@
 //! members, and after it has saved a lock on that peer in the list.
 
 use std::convert::Infallible;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -38,18 +39,18 @@ const RETRY_S: std::ops::Range<f64> = 1.0..3.0;
 pub struct RingIsLost;
 
 /// The agent's connection to the rest of its daemon.
-pub struct LocalNode<'a> {
+pub struct LocalNode {
     pub daemon: NodeHandle,
     /// Default port of peers.
     pub port: u16,
-    /// Addresses of the bridge, separated by commas, once pods can use the network.
-    pub bridge: watch::Receiver<Option<String>>,
-    /// Receives whether the peer list has this peer, as that of an existing node.
-    pub on_listed: &'a (dyn Fn(bool) + Sync),
+    /// Addresses of the bridge; empty until pods can use the network.
+    pub bridge: watch::Receiver<Vec<IpAddr>>,
+    /// Whether the peer list has this peer, as that of an existing node.
+    pub is_listed: watch::Sender<bool>,
 }
 
 /// Runs the agent until the ring is lost; errors are retried.
-pub async fn run(api: KubeApi, settings: &KubeSettings, local: LocalNode<'_>) -> RingIsLost {
+pub async fn run(api: KubeApi, settings: &KubeSettings, local: LocalNode) -> RingIsLost {
     let (sender, view) = watch::channel(NodesView::default());
     let daemon = local.daemon.clone();
 
@@ -94,7 +95,7 @@ async fn follow_nodes(
 async fn keep_in_sync(
     api: KubeApi,
     settings: &KubeSettings,
-    mut local: LocalNode<'_>,
+    local: LocalNode,
     mut view: watch::Receiver<NodesView>,
 ) -> RingIsLost {
     let mut list_changes = api.watch(WatchedResource {
@@ -105,13 +106,10 @@ async fn keep_in_sync(
     let mut agent = Agent {
         api,
         settings,
-        daemon: local.daemon,
-        port: local.port,
-        on_listed: local.on_listed,
+        local,
         nodes: ClusterNodes::default(),
         targets: None,
         peer: None,
-        bridge: None,
         candidate: None,
     };
 
@@ -127,11 +125,10 @@ async fn keep_in_sync(
                     WatchChange::Delete(_) => None,
                 }));
             }
-            Ok(()) = local.bridge.changed() => {}
+            Ok(()) = agent.local.bridge.changed() => {}
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                 let NodesView { nodes, own } = view.borrow().clone();
                 agent.nodes = nodes;
-                agent.bridge.clone_from(&local.bridge.borrow());
                 let progress = agent.step(own, list.clone()).await.unwrap_or_else(|error| {
                     if status(&error) != Some(CONFLICT) {
                         tracing::warn!(
@@ -163,17 +160,12 @@ enum AgentProgress {
 struct Agent<'a> {
     api: KubeApi,
     settings: &'a KubeSettings,
-    daemon: NodeHandle,
-    /// Default port of peers.
-    port: u16,
-    on_listed: &'a (dyn Fn(bool) + Sync),
+    local: LocalNode,
     nodes: ClusterNodes,
     /// Addresses that the daemon was last told to connect to.
     targets: Option<Vec<String>>,
     /// Name of this peer, once it has the IPAM ring.
     peer: Option<String>,
-    /// Addresses of the bridge, once pods can use the network.
-    bridge: Option<String>,
     /// Peer that the previous step found eligible for having its addresses reclaimed.
     candidate: Option<PeerListEntry>,
 }
@@ -193,7 +185,7 @@ impl Agent<'_> {
 
         // A deleted node must not change the peer list.
         if !self.nodes.contains(node) {
-            (self.on_listed)(false);
+            self.set_listed(false);
             return Ok(AgentProgress::Done);
         }
 
@@ -207,14 +199,20 @@ impl Agent<'_> {
 
         let targets = self.nodes.peers_of(node);
         if self.settings.peers.is_none() && self.targets.as_ref() != Some(&targets) {
-            self.daemon
-                .connect(&targets, ExistingTargets::Replace, self.port)
+            self.local
+                .daemon
+                .connect(&targets, ExistingTargets::Replace, self.local.port)
                 .await?;
             self.targets = Some(targets);
         }
 
         if self.peer.is_none() {
-            let report = self.daemon.report(ReportDetail::Metrics).await?.report;
+            let report = self
+                .local
+                .daemon
+                .report(ReportDetail::Metrics)
+                .await?
+                .report;
             if let Some(ipam) = report.ipam.filter(|ipam| ipam.entries.is_empty()) {
                 let waits =
                     self.settings.init.is_none() && ipam.paxos.is_some_and(|paxos| !paxos.elector);
@@ -233,15 +231,16 @@ impl Agent<'_> {
             node: node.clone(),
         };
         if list.register(&own) {
-            (self.on_listed)(false);
+            self.set_listed(false);
             list = self.api.save(&list).await?;
         }
-        (self.on_listed)(true);
+        self.set_listed(true);
 
-        if let Some(bridge) = self.bridge.as_deref()
-            && self.nodes.network(node) != Some(bridge)
-        {
-            self.api.set_network_available(node, bridge).await?;
+        let bridge = self.local.bridge.borrow().clone();
+        let bridge: Vec<_> = bridge.iter().map(IpAddr::to_string).collect();
+        let annotation = bridge.join(",");
+        if !bridge.is_empty() && self.nodes.network(node) != Some(&annotation) {
+            self.api.set_network_available(node, &annotation).await?;
         }
 
         if list.orphans(&self.nodes).next().is_none() {
@@ -253,9 +252,15 @@ impl Agent<'_> {
         Ok(AgentProgress::Unfinished)
     }
 
+    fn set_listed(&self, is_listed: bool) {
+        let listed = &self.local.is_listed;
+        listed.send_if_modified(|known| std::mem::replace(known, is_listed) != is_listed);
+    }
+
     /// Takes over the addresses of one peer whose node was deleted, if that is safe.
     async fn reclaim(&mut self, mut list: PeerList, own: &str) -> Result<()> {
         let peers = self
+            .local
             .daemon
             .report(ReportDetail::Metrics)
             .await?
@@ -285,6 +290,7 @@ impl Agent<'_> {
         self.api.save(&list).await?;
 
         let count = self
+            .local
             .daemon
             .remove_peer(&peer, RemovalMode::Checked)
             .await?

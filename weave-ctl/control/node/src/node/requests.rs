@@ -135,6 +135,10 @@ impl Node {
             }
             NodeRequest::ReleaseOwned { owner, addr } => self.release_if_owned(time, &owner, addr),
             NodeRequest::Owners => self.use_allocator(time, |allocator, _| Ok(allocator.owned())),
+            NodeRequest::Recoveries => {
+                let recoveries = self.allocator().map(Allocator::recoveries);
+                Ok(ReplyTiming::Now(recoveries.unwrap_or_default().into()))
+            }
             NodeRequest::Release { owner, addr } => self.release_addresses(time, &owner, addr),
             NodeRequest::TakeFree(cidr) => {
                 self.use_allocator(time, |allocator, _| allocator.take_free(cidr))

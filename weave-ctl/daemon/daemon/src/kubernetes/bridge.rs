@@ -1,5 +1,6 @@
 //! Gives the bridge of a Kubernetes node its addresses in the pod network.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -17,8 +18,8 @@ pub(super) struct NodeBridge<'a> {
     /// Content of `WEAVE_EXPOSE_IP`.
     pub(super) words: &'a [String],
     pub(super) endpoints: &'a Endpoints,
-    /// Addresses of the bridge, separated by commas; `None` until it has them.
-    pub(super) addresses: watch::Sender<Option<String>>,
+    /// Addresses of the bridge; empty until it has them.
+    pub(super) addresses: watch::Sender<Vec<IpAddr>>,
 }
 
 impl NodeBridge<'_> {
@@ -41,8 +42,8 @@ impl NodeBridge<'_> {
             .await?;
 
         let exposed = control.host.addresses(Use::Expose);
-        let exposed: Vec<_> = exposed.iter().map(|own| own.ip().to_string()).collect();
-        self.addresses.send_replace(Some(exposed.join(",")));
+        self.addresses
+            .send_replace(exposed.iter().map(|own| own.ip()).collect());
         Ok(())
     }
 }

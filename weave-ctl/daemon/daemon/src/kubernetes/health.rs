@@ -37,8 +37,8 @@ const REPEAT: Duration = Duration::from_secs(30 * 60);
 const MAX_EVENTS: usize = 20;
 
 /// Waits until this node is connected to another node, or no other node is up. The check runs only
-/// once per start. Otherwise two nodes that have lost their connection would keep taking turns at
-/// being ready.
+/// when the node enters the peer list. Otherwise two nodes that have lost their connection would
+/// keep taking turns at being ready.
 pub(super) async fn wait_joined(
     api: &KubeApi,
     node: &str,

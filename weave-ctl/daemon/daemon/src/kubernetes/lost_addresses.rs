@@ -8,7 +8,7 @@
 //! A lost address stays allocated until nothing uses it, so a new daemon resumes at the same step.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -18,10 +18,11 @@ use weave_container_net::namespaces;
 use weave_endpoints::{Endpoints, Record};
 use weave_firewall::expose::OWNER;
 use weave_firewall::gateway::Use;
+use weave_ipam::Recovery;
 use weave_kube::api::{KubeApi, KubeEventSubject, cause};
-use weave_node::ReportDetail;
+use weave_node::RequestError;
 use weave_process::{kill, ticks};
-use weave_types::address::IpNetwork;
+use weave_types::address::{Address, Cidr};
 
 use super::bridge::NodeBridge;
 use super::readiness::{Condition, NodeReadiness};
@@ -48,10 +49,7 @@ impl LostAddresses<'_> {
         let mut since = BTreeMap::<IpAddr, Instant>::new();
         let mut announced = BTreeSet::new();
 
-        while let Ok(disconnected) = self.disconnected().await {
-            self.readiness
-                .set(Condition::OwnAddresses, objection(&disconnected));
-
+        while let Ok(disconnected) = self.check().await {
             since.retain(|address, _| disconnected.contains(address));
             announced.retain(|address| disconnected.contains(address));
             let lost: BTreeSet<IpAddr> = disconnected
@@ -76,14 +74,20 @@ impl LostAddresses<'_> {
         }
     }
 
-    async fn disconnected(&self) -> Result<BTreeSet<IpAddr>> {
-        let node = &self.endpoints.control().node;
-        let ipam = node.report(ReportDetail::Metrics).await?.report.ipam;
+    /// Updates [`Condition::OwnAddresses`], and returns the addresses that are disconnected.
+    ///
+    /// # Errors
+    /// If the daemon stops.
+    pub(super) async fn check(&self) -> Result<BTreeSet<IpAddr>, RequestError> {
+        let recoveries = self.endpoints.control().node.recoveries().await?;
+        self.readiness
+            .set(Condition::OwnAddresses, objection(&recoveries));
 
-        let lost = ipam.into_iter().flat_map(|ipam| ipam.lost);
-        lost.filter(|lost| lost.is_disconnected)
-            .map(|lost| Ok(lost.address.parse()?))
-            .collect()
+        Ok(recoveries
+            .into_iter()
+            .filter(|(_, recovery)| *recovery == Recovery::GivenUp)
+            .map(|(address, _)| Ipv4Addr::from(address).into())
+            .collect())
     }
 
     /// Creates the Event. Returns whether the API server has it.
@@ -121,9 +125,8 @@ impl LostAddresses<'_> {
             }
         }
 
-        let mut of_bridge = control.lookup(OWNER).await?;
-        of_bridge.retain(|address| lost.contains(&IpNetwork::from(*address).ip()));
-        if !of_bridge.is_empty() {
+        let of_bridge = control.lookup(OWNER).await?;
+        if of_bridge.into_iter().any(|own| is_among(own, lost)) {
             self.bridge.expose().await?;
         }
 
@@ -145,26 +148,28 @@ impl LostAddresses<'_> {
         let control = self.endpoints.control();
 
         for (owner, addresses) in control.owners().await? {
-            for address in addresses {
-                if lost.contains(&IpNetwork::from(address).ip()) {
-                    control.release(&owner, Some(address.addr)).await?;
-                }
+            for address in addresses.into_iter().filter(|own| is_among(*own, lost)) {
+                control.release(&owner, Some(address.addr)).await?;
             }
         }
         Ok(())
     }
 }
 
-/// Returns the reason why a node with these disconnected addresses is not ready.
-fn objection(disconnected: &BTreeSet<IpAddr>) -> Result<(), String> {
-    if disconnected.is_empty() {
+/// Returns the reason why a node that uses addresses of other nodes is not ready.
+fn objection(recoveries: &BTreeMap<Address, Recovery>) -> Result<(), String> {
+    if recoveries.is_empty() {
         return Ok(());
     }
 
     Err(format!(
-        "other nodes have taken over {}, and what uses them here has not been replaced yet",
-        list(disconnected)
+        "other nodes have taken over {}, which this node has neither recovered nor replaced yet",
+        list(recoveries.keys())
     ))
+}
+
+fn is_among(address: Cidr, lost: &BTreeSet<IpAddr>) -> bool {
+    lost.contains(&Ipv4Addr::from(address.addr).into())
 }
 
 /// Returns whether a pod has one of these addresses, or uses one as its gateway.

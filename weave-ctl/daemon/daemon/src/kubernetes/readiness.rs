@@ -36,7 +36,10 @@ impl Condition {
             Self::OldRulesGone,
             "the rules of Weave Net have not been looked for yet",
         ),
-        (Self::InPeerList, NOT_LISTED),
+        (
+            Self::InPeerList,
+            "the node is not in the peer list, the ConfigMap weave-net: see the log of this pod",
+        ),
         (
             Self::OwnAddresses,
             "the node's addresses have not been checked yet",
@@ -45,10 +48,6 @@ impl Condition {
         (Self::ProbePasses, "no probe has crossed the bridge yet"),
     ];
 }
-
-/// Reason why [`Condition::InPeerList`] fails.
-pub(super) const NOT_LISTED: &str =
-    "the node is not in the peer list, the ConfigMap weave-net: see the log of this pod";
 
 /// The conditions that fail, and the sum that the API reports.
 pub(super) struct NodeReadiness {
@@ -76,6 +75,15 @@ impl NodeReadiness {
 
         let first = failing.values().next().cloned();
         self.sum.send_modify(|sum| *sum = first.map_or(Ok(()), Err));
+    }
+
+    /// Makes a condition fail as it did at the start.
+    pub(super) fn reset(&self, condition: Condition) {
+        for (known, why) in Condition::AT_START {
+            if known == condition {
+                self.set(condition, Err(why.to_owned()));
+            }
+        }
     }
 
     /// Returns the reason why the node is not ready.

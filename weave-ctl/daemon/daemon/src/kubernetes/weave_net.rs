@@ -11,8 +11,8 @@ use weave_node::{ReportDetail, RequestError};
 use weave_node_handle::NodeHandle;
 use weave_reconciler::HostHandle;
 
-use super::RETRY_DELAY;
 use super::readiness::{Condition, NodeReadiness};
+use super::retry;
 
 /// Interval between checks whether weave enforces the policies.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -77,12 +77,13 @@ impl NpcTakeover<'_> {
             port: options.port,
             is_kubernetes: true,
         };
-        while let Err(error) = installation.remove_rules(ns).await {
-            tracing::warn!(%error, "cannot remove the rules of Weave Net, trying again");
-            let text = format!("the rules of Weave Net may still be in force: {error}");
-            self.readiness.set(Condition::OldRulesGone, Err(text));
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
+        retry("remove the rules of Weave Net", || async {
+            Ok(installation.remove_rules(ns).await.inspect_err(|error| {
+                let text = format!("the rules of Weave Net may still be in force: {error}");
+                self.readiness.set(Condition::OldRulesGone, Err(text));
+            })?)
+        })
+        .await;
         self.readiness.set(Condition::OldRulesGone, Ok(()));
 
         Ok(())
