@@ -66,7 +66,7 @@ fn hosts_with_different_mtus() {
         let first = lab.host(1)?;
         first.wait_connection_to(
             lab.host(2)?,
-            &["mtu=1412", "mtu-limited=\"the peer's overlay MTU is 1412\""],
+            &["mtu=1408", "mtu-limited=\"the peer's overlay MTU is 1408\""],
         )?;
 
         // Large packets of the host itself also arrive, although they take the bridge.
@@ -130,7 +130,7 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu() {
 
             let (near, far) = first_and_last(&ends)?;
             for (host, other) in [(first, second), (second, first)] {
-                host.wait_connection_to(other, &[FAST, "mtu=1412"])?;
+                host.wait_connection_to(other, &[FAST, "mtu=1408"])?;
             }
 
             // The path starts to drop packets above 1400 bytes silently, and both hosts detect

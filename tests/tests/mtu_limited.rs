@@ -88,16 +88,16 @@ fn a_peer_behind_an_mtu_limited_vpn_changes_no_container() {
 
             first.wait_connection_to(third, &[FAST, "mtu-limited="])?;
             ensure!(
-                mtu_of(&near.container)? == 1412,
+                mtu_of(&near.container)? == 1408,
                 "a running container was changed"
             );
             first.wait_connection_to(third, &[FAST, "mtu=1230"])?;
-            first.wait_connection_to(second, &[FAST, "mtu=1412"])?;
+            first.wait_connection_to(second, &[FAST, "mtu=1408"])?;
 
             check_traffic(&near, &behind_vpn)?;
             check_traffic(&behind_vpn, &near)?;
             check_traffic(&neighbour, &near)?;
-            ensure!(mtu_of(&first.endpoint("new")?.container)? == 1412);
+            ensure!(mtu_of(&first.endpoint("new")?.container)? == 1408);
 
             // The host itself is told that its packets are too long, although they take the bridge.
             first.weave(&["expose"])?.ok()?;
@@ -160,13 +160,13 @@ fn a_path_that_sends_icmp_errors_is_followed() {
 
             let (near, far) = first_and_last(&ends)?;
             let _traffic = keep_busy(near, far)?;
-            first.wait_connection_to(second, &[FAST, "mtu=1412"])?;
+            first.wait_connection_to(second, &[FAST, "mtu=1408"])?;
 
             site.rewire(site.wiring().mtu_limit(MtuLimit::WithIcmp(1300)))?;
             first.wait_connection_to(second, &[FAST, "mtu=1250"])?;
             second.wait_connection_to(first, &[FAST, "mtu=1250"])?;
             ensure!(
-                mtu_of(&near.container)? == 1412,
+                mtu_of(&near.container)? == 1408,
                 "a running container was changed"
             );
             check_traffic(near, far)
@@ -205,11 +205,11 @@ fn forge_too_big(forger: &Host, victim: Ipv4Addr, peer: Ipv4Addr) -> Result<()> 
 #[ignore = "needs root"]
 fn a_forged_icmp_error_changes_no_mtu() {
     for (name, options, state) in [
-        ("forged", Options::new(), [FAST, "mtu=1412"]),
+        ("forged", Options::new(), [FAST, "mtu=1408"]),
         (
             "forged-sleeve",
             Options::new().no_fastdp(),
-            ["sleeve", "mtu=1412"],
+            ["sleeve", "mtu=1408"],
         ),
     ] {
         let plan = Plan::mesh(2)
@@ -234,7 +234,7 @@ fn a_forged_icmp_error_changes_no_mtu() {
             let check = || {
                 first.wait_connection_to(second, &state)?;
                 wait_for("a response to a ping of full size", LIMIT, || {
-                    ping_size(&near.container, far.ip, 1412, "do")?
+                    ping_size(&near.container, far.ip, 1408, "do")?
                         .ok()
                         .map(Some)
                 })
@@ -265,7 +265,7 @@ fn running_containers_keep_their_mtu_until_the_operator_sets_one() {
         host.launch(&[])?;
         let old = host.endpoint("old")?.container;
         ensure!(
-            mtu_of(&old)? == 8912,
+            mtu_of(&old)? == 8908,
             "the bridge over the card was not noticed"
         );
 
@@ -273,10 +273,10 @@ fn running_containers_keep_their_mtu_until_the_operator_sets_one() {
         host.kill_daemon()?;
         host.launch(&[])?;
         let new = host.endpoint("new")?.container;
-        ensure!([mtu_of(&old)?, mtu_of(&new)?] == [8912; 2]);
+        ensure!([mtu_of(&old)?, mtu_of(&new)?] == [8908; 2]);
         let status = host.weave(&["status"])?.ok()?;
         ensure!(
-            status.contains("kept for running containers, instead of 1412"),
+            status.contains("kept for running containers, instead of 1408"),
             "{status}"
         );
 

@@ -57,7 +57,7 @@ fn check_traffic(near: &Endpoint, far: &Endpoint) -> Result<()> {
     }
 
     wait_for("a ping of full size", LIMIT, || {
-        ping_size(&near.container, far.ip, 1412, "do")?
+        ping_size(&near.container, far.ip, 1408, "do")?
             .ok()
             .map(|_| Some(()))
     })

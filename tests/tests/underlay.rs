@@ -165,7 +165,7 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu_over_ipv6() {
 
             // The default MTU leaves room for ESP, and for an IPv6 header, which is 20 bytes
             // longer.
-            first.wait_connection_to(second, &[FAST, "mtu=1392"])?;
+            first.wait_connection_to(second, &[FAST, "mtu=1388"])?;
 
             // Both hosts detect a smaller path MTU and stay on the fast path: 1330 = 1400 - 70
             // (VXLAN over IPv6).

@@ -1,8 +1,9 @@
 //! The overlay MTU, which is the MTU of this host's containers. It is chosen at startup, and does
 //! not change with neighbours or paths.
 
-use weave_common::{IPV6_MIN_MTU, OVERHEAD};
+use weave_common::{IPV6_MIN_MTU, OVERHEAD, OVERHEAD_IPV6};
 
+use crate::esp::UDP_OVERHEAD;
 use crate::sleeve::headers::SleeveHeaders;
 
 /// Overlay MTU of Weave Net 2, in bytes.
@@ -82,15 +83,15 @@ impl Mtu {
     }
 }
 
-/// Returns the overlay MTU for an underlay MTU, both in bytes. The result leaves room for VXLAN
-/// with ESP, or for encrypted sleeve, and is a multiple of four, so that ESP needs no padding.
-/// Without encryption, the room for ESP is enough for the longer headers of IPv6, so that the MTU
-/// does not depend on the family.
+/// Returns the overlay MTU for an underlay MTU, both in bytes. With encryption it leaves room for
+/// the longest headers, those of ESP through NAT. It is a multiple of four, so that ESP needs no
+/// padding. Without encryption, the room for ESP is enough for the longer headers of IPv6, so that
+/// the MTU does not depend on the family.
 fn overlay_mtu(underlay: u32, headers: SleeveHeaders) -> u32 {
-    let overhead = if headers.sealed {
-        headers.mtu_overhead().into()
-    } else {
-        OVERHEAD + ESP_OVERHEAD
+    let overhead = match (headers.sealed, headers.ipv6) {
+        (true, true) => OVERHEAD_IPV6 + ESP_OVERHEAD + UDP_OVERHEAD,
+        (true, false) => OVERHEAD + ESP_OVERHEAD + UDP_OVERHEAD,
+        (false, _) => OVERHEAD + ESP_OVERHEAD,
     };
     underlay.saturating_sub(overhead) & !3
 }
@@ -106,8 +107,6 @@ fn underlay_text(mtu: u32, device: &str, headers: SleeveHeaders) -> String {
 
 #[cfg(test)]
 mod tests {
-    use weave_common::OVERHEAD_IPV6;
-
     use super::*;
 
     fn auto(underlay: u32) -> Mtu {
@@ -143,7 +142,8 @@ mod tests {
         assert_eq!(mtu(1460, false, false), 1376, "Weave Net's default");
         assert_eq!(mtu(9000, false, false), 8916);
         assert_eq!(mtu(0, false, false), 0);
-        assert!(mtu(1500, false, true) <= 1414, "wire.md 6.3");
+        assert_eq!(mtu(1500, false, true), 1408, "ESP through NAT");
+        assert_eq!(mtu(1500, true, true), 1388);
 
         assert_eq!(mtu(1500, true, false), 1416, "the same over IPv6");
         assert!(mtu(1500, true, false) + OVERHEAD_IPV6 <= 1500);

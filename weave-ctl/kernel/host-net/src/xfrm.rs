@@ -35,8 +35,9 @@ pub use entries::{Direction, EspPolicy, EspState, PolicyScope};
 const REQUEST_ID: u32 = 0x7765_6176;
 /// The kernel's name for AES-GCM in ESP (RFC 4106).
 const ALGORITHM: &[u8] = b"rfc4106(gcm(aes))";
-/// Size of the anti-replay window, in packets. The sender does not need to know it.
-const REPLAY_WINDOW: u32 = 1024;
+/// Size of the anti-replay window, in packets. It is the kernel's maximum, and the sender does not
+/// need to know it.
+const REPLAY_WINDOW: u32 = 4096;
 const ESP: u8 = libc::IPPROTO_ESP as u8;
 const UDP: u8 = libc::IPPROTO_UDP as u8;
 
