@@ -22,7 +22,7 @@ use crate::{Env, Failure, Outcome, note, out};
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "The page is served on loopback until Ctrl-C. Anyone on this host who has its URL can see all flows.\n\n\
-    Examples:\n  weave map\n  weave map --output map.html"
+    Examples:\n  weave map\n  weave map --output map.html --rates"
 )]
 pub(crate) struct MapArgs {
     /// Port on loopback [default: a free one]
@@ -34,6 +34,9 @@ pub(crate) struct MapArgs {
     /// Print a snapshot as JSON instead
     #[arg(long, conflicts_with = "port")]
     json: bool,
+    /// Measure the rates of flows for two seconds before taking the snapshot
+    #[arg(long, conflicts_with = "port")]
+    rates: bool,
 }
 
 /// JavaScript of the page. The order matters: each file may only use the files before it.
@@ -94,13 +97,16 @@ impl SnapshotCache {
 
 pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
     let mut watcher = ClusterWatcher::new(env.client()).with_states();
+    if args.rates {
+        note("Measuring for two seconds ...");
+        watcher.start_measuring().await?;
+    }
     if args.json {
-        return print_json(&watcher.settled().await?.to_json());
+        return print_json(&watcher.next().await?.to_json());
     }
 
     if let Some(file) = args.output {
-        note("Measuring for two seconds ...");
-        let picture = watcher.settled().await?;
+        let picture = watcher.next().await?;
         warn(picture.view.gaps());
         let written = write_private(&file, &page(&picture.to_json().to_string()));
         return written.map_err(|error| failure!("cannot write {}: {error}", file.display()));

@@ -26,6 +26,8 @@ pub(super) struct ClusterSnapshot {
     pub(super) new: Vec<FlowAggregate>,
     /// Flows between services, with the replicas of each service combined.
     pub(super) services: Vec<ServiceFlow>,
+    /// Whether there was a previous query. Otherwise the rates are unknown.
+    has_rates: bool,
 }
 
 /// Traffic between two services, with its rates since the previous cluster query.
@@ -58,6 +60,7 @@ impl ClusterWatcher {
         let now = Instant::now();
         let aggregates = summed(view.aggregates(), End::clone);
         let earlier = self.earlier.replace((now, aggregates.clone()));
+        let has_rates = earlier.is_some();
         let (then, earlier) = earlier.unwrap_or_else(|| (now, aggregates.clone()));
 
         let growth = aggregates.iter().map(|(key, aggregate)| {
@@ -97,14 +100,15 @@ impl ClusterWatcher {
             view,
             new,
             services,
+            has_rates,
         })
     }
 
-    /// Queries the cluster twice, one interval apart, so that the returned snapshot has rates.
-    pub(super) async fn settled(&mut self) -> Result<ClusterSnapshot, Failure> {
+    /// Queries the cluster and waits for one interval, so that the next snapshot has rates.
+    pub(super) async fn start_measuring(&mut self) -> Result<(), Failure> {
         self.next().await?;
         tokio::time::sleep(INTERVAL).await;
-        self.next().await
+        Ok(())
     }
 }
 
@@ -119,8 +123,9 @@ impl ClusterSnapshot {
         let flows = self.services.iter().map(|flow| {
             let mut value = json!(flow.aggregate);
             value["port"] = flow.aggregate.port.to_string().into();
-            value["connections_per_second"] = json!(flow.connections_per_second);
-            value["bytes_per_second"] = json!(flow.bytes_per_second);
+            value["connections_per_second"] =
+                json!(self.has_rates.then_some(flow.connections_per_second));
+            value["bytes_per_second"] = json!(self.has_rates.then_some(flow.bytes_per_second));
             value
         });
 

@@ -69,7 +69,8 @@ struct TopScreen {
 pub(crate) async fn top(args: TopArgs, env: &Env) -> Outcome {
     let mut watcher = ClusterWatcher::new(env.client());
     if args.json {
-        return print_json(&watcher.settled().await?.to_json());
+        watcher.start_measuring().await?;
+        return print_json(&watcher.next().await?.to_json());
     }
     if !std::io::stdout().is_terminal() {
         bail!("'weave top' needs a terminal: use --json, or 'weave flows -f'.");

@@ -99,7 +99,7 @@ pub fn show(lab: &Lab) -> Result<()> {
     })?;
 
     let file = target().join("map.html").display().to_string();
-    host.weave(&["map", "--output", &file])?.ok()?;
+    host.weave(&["map", "--rates", "--output", &file])?.ok()?;
     for line in ["flows", "ping web api:8080", "ping grafana db:5432"] {
         println!(
             "\nh1# weave {line}\n{}",
@@ -110,7 +110,7 @@ pub fn show(lab: &Lab) -> Result<()> {
     }
 
     heading("The map");
-    println!("h1# weave map --output {file}\nOpen file://{file}");
+    println!("h1# weave map --rates --output {file}\nOpen file://{file}");
     if std::io::stdin().is_terminal() {
         println!("Press Enter for 'weave top'; q ends it.");
         std::io::stdin().read_line(&mut String::new())?;

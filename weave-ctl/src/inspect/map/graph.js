@@ -92,7 +92,8 @@ function toneOfFlows({ from, to, flows }) {
   if (flows[0].denied) return 'denied';
   if (flows.some(flow => flow.rule)) return 'audit';
   if (from.tone === 'ended' || to.tone === 'ended') return 'ended';
-  return flows.some(flow => flow.bytes_per_second) ? 'busy' : 'idle';
+  // A snapshot may have no rates. The time since the last packet is known to about ten seconds.
+  return flows.some(flow => flow.bytes_per_second ?? flow.idle_seconds <= 10) ? 'busy' : 'idle';
 }
 
 function describeFlows(edge) {
@@ -103,12 +104,12 @@ function describeFlows(edge) {
     heading: [flow.port, ...[flow.from, flow.to].filter(end => end.kind !== 'container').map(end => end.name)].join(' · '),
     text: flow.denied
       ? `${count(flow.connections, 'denied attempt')} in the last hour`
-      : `${count(flow.connections, 'connection')} in the last hour, now ${rate(flow.bytes_per_second)}`,
+      : `${count(flow.connections, 'connection')} in the last hour${flow.bytes_per_second === null ? '' : `, now ${rate(flow.bytes_per_second)}`}`,
     rows: [{ tone, title: 'Rule', lines: [flow.rule] }, { tone: 'warning', title: 'Near miss', lines: [flow.near_miss] }].filter(row => row.lines[0]),
   });
   return {
     tone, title: `${from.title} → ${target}`, isProblem: tone === 'denied' || tone === 'audit',
-    lines: [nameOrCount(ports, 'port'), tone === 'busy' ? rate(bytes) : tone],
+    lines: [nameOrCount(ports, 'port'), tone === 'busy' && bytes ? rate(bytes) : tone],
     width: tone === 'denied' ? 2.2 : 1.4 + Math.max(0, Math.log10(bytes + 1) - 3.5) * .6,
     words: [...ports, tone].join(' '),
     details: () => flows.map(section),
