@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 
 use anyhow::{Context, Result, ensure};
 use socket2::SockRef;
-use weave_tests::echo::{Client, Protocol, Server, reach};
+use weave_tests::echo::{Client, Protocol, Server, check_closed, reach};
 use weave_tests::engine::{self, Engine};
 use weave_tests::lab::{Container, Host, Lab, Plan, Underlay, host_firewall, netns};
 use weave_tests::process::{LIMIT, wait_for};
@@ -337,6 +337,67 @@ fn exported_ports_and_flows_follow_an_address_to_another_host() {
                     connection.wait_answer("mover")?;
                 }
                 reach(client.netns(), &exported, "mover")?;
+            }
+            Ok(())
+        });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn more_exports_add_no_rules_and_more_addresses_no_sockets() {
+    Plan::mesh(2).test("many-exports", |lab: &Lab| {
+        let (host, client) = (lab.host(1)?, lab.host(2)?);
+        host.enable_forwarding()?;
+        host.launch(&[])?;
+        let _web = start_web(host, "web", &[])?;
+
+        let rules = || host.sh("nft -a list table inet weave-services | grep -c 'daddr.*handle'");
+        let relays = || host.sh("ss -Hlntu 'sport >= :61000' | wc -l");
+        weave(host, "service export 8000 web:4422")?;
+        let first_rules = rules()?;
+        for port in (8002..8040).step_by(2) {
+            weave(host, &format!("service export {port} web:4422"))?;
+        }
+        ensure!(rules()? == first_rules);
+
+        let first_relays = relays()?;
+        host.sh("ip address add 172.30.0.99/24 dev eth0")?;
+        for port in [8000, 8038] {
+            let addresses = [host.address(), "172.30.0.99".parse()?].map(|ip| (ip, port).into());
+            reach(client.netns(), &addresses, "web")?;
+            reach(host.netns(), &addresses, "web")?;
+        }
+        ensure!(relays()? == first_relays);
+
+        weave(host, "service remove 8038")?;
+        check_closed(&[(client.netns(), &[(host.address(), 8038).into()])])?;
+        reach(client.netns(), &[(host.address(), 8036).into()], "web").map(drop)
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_relay_serves_only_the_addresses_of_its_service_even_without_rules() {
+    Plan::mesh(2)
+        .without_firewall()
+        .test("relay-scope", |lab: &Lab| {
+            let (host, client) = (lab.host(1)?, lab.host(2)?);
+            host.launch(&[])?;
+            let _web = start_web(host, "web", &[])?;
+            weave(host, "service export 127.0.0.1:8000 web:4422")?;
+            reach(host.netns(), &["127.0.0.1:8000".parse()?], "web")?;
+
+            // The daemon would restore flushed rules at once, so make them miss these packets instead.
+            host.sh("nft 'table inet other { \
+            chain in { type filter hook prerouting priority raw; th dport 61000 notrack; }; \
+            chain out { type filter hook output priority raw; th dport 61000 notrack; }; }'")?;
+            reach(host.netns(), &["127.0.0.1:61000".parse()?], "web")?;
+
+            for protocol in [Protocol::Tcp, Protocol::Udp] {
+                let relay = (host.address(), 61000).into();
+                let answer =
+                    Client::connect(client.netns(), protocol, relay).and_then(|one| one.request());
+                ensure!(answer.is_err(), "{answer:?}");
             }
             Ok(())
         });

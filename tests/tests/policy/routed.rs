@@ -82,6 +82,57 @@ fn check_verdict(host: &Host, from: &str, to: SocketAddr, is_allowed: bool) -> R
 
 #[test]
 #[ignore = "needs root"]
+fn a_policy_with_thousands_of_blocks_and_ports_has_few_rules_which_a_replica_leaves_alone() {
+    dual_stack(3).test("pol-large", |lab| {
+        let (host, friend, stranger) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+        host.enable_forwarding()?;
+        host.launch(&[])?;
+        let db = App::attach(host, "db1")?;
+        let _server = Server::start(db.container.netns(), 5432, "db")?;
+        let export = format!(
+            "weave-ctl service export --masquerade eth0:1 {}:5432",
+            db.ip
+        );
+        host.sh(&export)?;
+
+        let others = (0..3000).map(|n| format!("198.18.{}.{}", n / 128, n % 128 * 2));
+        let allowed = others.chain([friend.ipv4()?.to_string()]);
+        let from: Vec<_> = allowed
+            .map(|ip| json!({"ipBlock": {"cidr": format!("{ip}/32")}}))
+            .collect();
+        let ports = (1..=3000).map(|n| 2 * n).flat_map(|port| {
+            ["TCP", "UDP"].map(|protocol| json!({"port": port, "protocol": protocol}))
+        });
+        let rule = json!({"from": from, "ports": ports.collect::<Vec<_>>()});
+        let host_itself = json!({"from": [{"ipBlock": {"cidr": "10.32.0.0/12"}}]});
+        apply(
+            host,
+            &[network_policy(
+                "db",
+                "db",
+                json!({"ingress": [rule, host_itself]}),
+            )],
+        )?;
+
+        let exported = [(host.ipv4()?, 1).into()];
+        reach(friend.netns(), &exported, "db")?;
+        check_closed(&[(stranger.netns(), &exported)])?;
+
+        let rules = || host.sh("nft -ats list table inet weave-policy");
+        let before = rules()?;
+        let replica = App::attach(host, "db2")?;
+        let elements = host.sh("nft list table inet weave-policy")?;
+        ensure!(elements.contains(&format!("{} : jump", replica.ip)));
+        ensure!(
+            before.lines().count() < 100 && rules()? == before,
+            "{before}"
+        );
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
 fn services_and_masquerading_do_not_hide_the_client() {
     dual_stack(3).test("pol-real", |lab| {
         let [host, other, lan] = lab.hosts() else {

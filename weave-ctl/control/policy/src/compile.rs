@@ -5,6 +5,7 @@
 //! the same documents share a *rule set*. `PolicyCompiler` resolves the order of the rules in
 //! advance, so the kernel needs at most two lookups however many rules there are.
 
+mod classes;
 mod identities;
 mod numbering;
 mod ranges;
@@ -16,12 +17,12 @@ use weave_common::MAX_SOURCES;
 use weave_common::policy::{AddressIdentity, MAX_ADDRESSES, MAX_RULES, PortRules, Verdict};
 use weave_mesh::reconcile::hash;
 
-use crate::Direction;
 use crate::block::AddressBlock;
-use crate::document::{DocumentId, PolicyAction, RulePeer, Tier};
+use crate::document::{Document, DocumentId, PolicyAction, RulePeer, Tier};
 use crate::rules::{ALL_PORTS, Decision, PlacedRule, RuleSet, RuleSetKey};
-use crate::workload::Port;
+use crate::workload::{Port, Workload};
 use crate::world::{RemoteEnd, World};
+use crate::{Direction, PolicyError};
 use identities::{Identities, IdentityCriteria, IdentityProperties};
 use numbering::Numbering;
 use ranges::PortDecisions;
@@ -56,6 +57,12 @@ const MAX_ENTRIES: usize = MAX_RULES as usize - 2 * MAX_SOURCES as usize;
 /// containers and nodes.
 const MAX_BLOCKS: usize = MAX_ADDRESSES as usize / 2;
 
+/// Maximum number of matches between identities and rules, and between those and ports, that are
+/// evaluated for one rule set. It bounds time and memory where few entries would result.
+const MAX_WORK: usize = 1 << 22;
+/// Maximum number of rules in each direction of a document that a user applies.
+const MAX_DOCUMENT_RULES: usize = 16_384;
+
 /// Ports with a common verdict for one rule set and identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PortPrefix {
@@ -78,6 +85,40 @@ pub struct RuleName {
 
 /// A rule set has more than [`MAX_SET_ENTRIES`].
 struct TooLarge;
+
+/// Checks that a document alone fits into the kernel. Otherwise it would close its containers.
+///
+/// # Errors
+/// The limit that the document exceeds.
+pub fn check_size(document: &Document) -> Result<(), PolicyError> {
+    let (world, subject) = (World::default(), Workload::default());
+    let id = || document.id.clone();
+
+    for direction in Direction::BOTH {
+        let set = RuleSet::of_document(&world, &subject, direction, document);
+        let written = set
+            .rules
+            .iter()
+            .filter(|placed| placed.rule.tier != Tier::Isolation);
+        if written.count() > MAX_DOCUMENT_RULES {
+            return Err(PolicyError::TooManyRules(id(), MAX_DOCUMENT_RULES));
+        }
+
+        let mut criteria = IdentityCriteria::default();
+        let fits = criteria.add(&set, MAX_BLOCKS) && {
+            criteria.classify([&set].into_iter());
+            let mut identities = Identities::new(&world, &criteria, &mut Numbering::default());
+            PolicyTables::default()
+                .verdicts_of(0, &set, &mut identities)
+                .is_ok()
+        };
+        if !fits {
+            return Err(PolicyError::TooManyEntries(id(), MAX_SET_ENTRIES));
+        }
+    }
+
+    Ok(())
+}
 
 /// Compiler. It keeps the numbers of identities and rule sets, so that a small change touches few
 /// entries.
@@ -152,15 +193,16 @@ impl PolicyCompiler {
         });
 
         self.criteria = IdentityCriteria::default();
-        let fits: Vec<_> = sets
+        let fitting: Vec<_> = sets
             .iter()
-            .map(|(_, set)| self.criteria.add(set, MAX_BLOCKS))
+            .filter(|(_, set)| self.criteria.add(set, MAX_BLOCKS))
             .collect();
+        self.criteria.classify(fitting.iter().map(|(_, set)| set));
 
         let mut identities = Identities::new(world, &self.criteria, &mut self.identities);
         let mut compiled = BTreeMap::new();
         let mut entries = 0;
-        for ((number, set), _) in sets.iter().zip(fits).filter(|(_, fits)| *fits) {
+        for (number, set) in fitting {
             if let Ok(verdicts) = tables.verdicts_of(*number, set, &mut identities) {
                 entries += verdicts.len();
                 compiled.insert((verdicts.len(), *number), verdicts);
@@ -331,8 +373,17 @@ impl PolicyTables {
         }
 
         let mut named = BTreeMap::new();
-        for (identity, positions) in identities.named_by(set) {
-            let matching = positions.into_iter().chain(for_anyone.iter().copied());
+        let mut work = 0;
+        for (identity, positions) in identities.named_by(set)? {
+            let matching = positions.iter().chain(&for_anyone).copied();
+            let ports = matching
+                .clone()
+                .map(|at| set.rules[at].rule.ports.len().max(1));
+            work += ports.sum::<usize>();
+            if work > MAX_WORK {
+                return Err(TooLarge);
+            }
+
             let decisions =
                 PortDecisions::new(set, &identities.representatives[&identity], matching);
             for (ports, decision) in decisions.differences(&anyone) {
@@ -439,9 +490,7 @@ fn is_excepted(set: &RuleSet<'_>, addresses: AddressBlock) -> bool {
         .iter()
         .flat_map(|placed| &placed.rule.peers)
         .any(|peer| match peer {
-            RulePeer::Addresses { except, .. } => {
-                except.iter().any(|block| block.contains(addresses))
-            }
+            RulePeer::Addresses { except, .. } => addresses.is_in_any(except),
             _ => false,
         })
 }

@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::block::AddressBlock;
+use crate::block::{self, AddressBlock};
 use crate::domains::DomainPattern;
 use crate::selector::Selector;
 use crate::workload::{Labels, protocol_name};
@@ -175,6 +175,18 @@ pub(crate) struct Rule {
 }
 
 impl Rule {
+    /// Returns the addresses of one family that the rule's address blocks match.
+    pub(crate) fn address_ranges(&self, is_ipv4: bool) -> Vec<RangeInclusive<u128>> {
+        let ranges = self.peers.iter().flat_map(|peer| match peer {
+            RulePeer::Addresses { block, except } if block.is_ipv4() == is_ipv4 => {
+                block.without(except)
+            }
+            _ => Vec::new(),
+        });
+
+        block::merged(ranges.collect())
+    }
+
     fn implied_denials(
         &self,
         implied: &impl Fn(AddressBlock) -> Vec<AddressBlock>,
@@ -207,6 +219,7 @@ pub(crate) enum RulePeer {
     Nodes(Selector),
     Addresses {
         block: AddressBlock,
+        /// In the form of [`AddressBlock::exceptions`].
         except: Vec<AddressBlock>,
     },
     /// See [`crate::domains`].

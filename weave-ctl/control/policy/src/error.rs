@@ -36,6 +36,12 @@ pub enum PolicyError {
     LabelsTooLarge(String, usize),
     #[error("{0} is larger than {size} MiB: divide it", size = .1 >> 20)]
     TooLarge(String, usize),
+    #[error("{0} has more than {1} rules in one direction: put their addresses into fewer rules")]
+    TooManyRules(DocumentId, usize),
+    #[error(
+        "{0} needs more than {1} entries in the kernel, one for each pair of a rule and a port: use ranges of ports, or fewer rules"
+    )]
+    TooManyEntries(DocumentId, usize),
     #[error("not valid YAML: {0}")]
     Yaml(String),
     #[error(transparent)]

@@ -3,6 +3,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use weave_types::nft_table::TableContent;
 
 use crate::domains::NameResolution;
 use crate::published::{self, CheckedInterfaces, PublishedPort};
@@ -154,14 +155,14 @@ fn the_most_specific_block_decides_about_a_client_of_a_published_port() {
             bridge: "weave",
             gateway_group: 1,
         };
-        published::chains(&world, checked)
+        let mut content = TableContent::default();
+        published::write(&mut content, &world, checked);
+        content.changes_since(&TableContent::default(), "inet t")
     };
 
-    assert_eq!(chains("443"), None);
-    let expected = "ip6 saddr { 2001:db8:1::/48 } counter drop\nip6 saddr { 2001:db8::/32 } return\nip6 saddr { ::/0 } counter drop\n";
-    assert!(
-        chains("80").unwrap().contains(expected),
-        "{:?}",
-        chains("80")
-    );
+    assert_eq!(chains("443"), "");
+    let denied = "::-2001:db7:ffff:ffff:ffff:ffff:ffff:ffff, \
+        2001:db8:1::-2001:db8:1:ffff:ffff:ffff:ffff:ffff, \
+        2001:db9::-ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff }";
+    assert!(chains("80").contains(denied), "{}", chains("80"));
 }

@@ -74,7 +74,11 @@ pub fn documents(data: &[u8]) {
     PolicyCompiler::default().compile(&world);
     #[expect(clippy::let_underscore_must_use, reason = "only a panic is a failure")]
     let _ = (
-        netfilter::chains(&world, "weave"),
+        netfilter::write(
+            &mut weave_types::nft_table::TableContent::default(),
+            &world,
+            "weave",
+        ),
         explain::show(&world, "web"),
     );
 }

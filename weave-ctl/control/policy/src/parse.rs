@@ -232,7 +232,7 @@ fn peer(field: &Field<'_>, own_namespace: &Selector) -> Result<RulePeer, Invalid
             })?;
             Ok(RulePeer::Addresses {
                 block: outer,
-                except,
+                except: outer.exceptions(except),
             })
         }
         (false, false) if !field.is_strict => Ok(RulePeer::Unsupported),

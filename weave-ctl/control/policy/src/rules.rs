@@ -62,6 +62,11 @@ impl<'a> PlacedRule<'a> {
         (self.rule.tier, priority, &self.document.id, self.index)
     }
 
+    /// Returns a value that identifies the rule, unless it comes from a label.
+    pub(crate) fn id(&self) -> (&'a DocumentId, Direction, usize) {
+        (&self.document.id, self.direction, self.index)
+    }
+
     /// Returns the name of the rule within its document.
     pub(crate) fn label(&self) -> String {
         let direction = self.direction.name();
@@ -264,6 +269,25 @@ impl<'a> RuleSet<'a> {
             direction,
             readings,
             rules,
+        }
+    }
+
+    /// Returns the rules of a document for one direction, as if it selected `subject`.
+    pub(crate) fn of_document(
+        world: &'a World,
+        subject: &'a Workload,
+        direction: Direction,
+        document: &'a Document,
+    ) -> Self {
+        let mut rules: Vec<_> = PlacedRule::all(document, direction).collect();
+        rules.sort_by_key(PlacedRule::order);
+
+        Self {
+            world,
+            subject,
+            direction,
+            rules,
+            readings: [Vec::new()].into(),
         }
     }
 

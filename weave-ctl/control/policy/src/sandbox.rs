@@ -5,15 +5,14 @@
 //! connection on to the later tiers, and its last rule denies everything else. The label can
 //! therefore restrict a container, but never grant it anything.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weave_common::policy::{ICMP, ICMPV6, UDP};
-use weave_types::text::Append as _;
+use weave_types::nft_table::TableContent;
 
 use crate::block::AddressBlock;
-use crate::document::{
-    Document, DocumentKind, PolicyAction, Rule, RulePeer, RulePorts, Tier, join,
-};
+use crate::document::{Document, DocumentKind, PolicyAction, Rule, RulePeer, RulePorts, Tier};
 use crate::rules::{Decision, RuleSet};
 use crate::workload::{Port, Workload};
 use crate::world::{EgressExemption, RemoteEnd, World};
@@ -47,11 +46,15 @@ pub fn check(value: &str) -> Result<(), PolicyError> {
     entries(value).map(drop)
 }
 
-/// Returns an `inet` chain that blocks sandboxes from any other DNS server that takes over the port
-/// of WeaveDNS, or `None` if no sandbox needs that. This has to be a firewall rule, because the
-/// daemon notices such a server only later, or may not be running.
-#[must_use]
-pub fn chain(world: &World) -> Option<String> {
+/// Writes the chains of an `inet` table that keep sandboxes to their share of WeaveDNS.
+pub fn write(content: &mut TableContent, world: &World) {
+    block_other_dns(content, world);
+    limit_queries(content, world);
+}
+
+/// Blocks sandboxes from any other DNS server that takes over the port of WeaveDNS. This has to be a
+/// firewall rule, because the daemon notices such a server only later, or may not be running.
+fn block_other_dns(content: &mut TableContent, world: &World) {
     let redirected = world
         .exempt
         .iter()
@@ -88,59 +91,38 @@ pub fn chain(world: &World) -> Option<String> {
         }
     }
 
-    (!pairs.is_empty()).then(|| other_dns_chain(&pairs))
+    if !pairs.is_empty() {
+        // This runs after the chain that redirects queries for WeaveDNS to another port. Any query
+        // still addressed to port 53 is then for another server.
+        let pairs = content.set("other_dns_pairs", "ipv4_addr . ipv4_addr", pairs);
+        let rule = format!(
+            "meta l4proto {{ tcp, udp }} th dport 53 ip saddr . ip daddr {pairs} counter drop"
+        );
+        content.base_chain("other_dns", ("filter", "input", 1001), rule);
+    }
 }
 
-/// Returns the chain that drops DNS queries between these pairs of a sandbox and a server.
-///
-/// Its priority is 1001, after the chain that redirects queries for WeaveDNS to another port. Any
-/// query still addressed to port 53 is then for another server.
-fn other_dns_chain(pairs: &[String]) -> String {
-    let pairs = pairs.join(", ");
+/// Limits the rate of each sandbox, so that it cannot fill the queue of the host's DNS socket, which
+/// all containers share. The DNS servers inside containers need no limit, because each has its own
+/// queue.
+fn limit_queries(content: &mut TableContent, world: &World) {
+    let mut jumps = BTreeMap::new();
+    for (ifindex, port) in &world.ports {
+        let workload = port.workload.as_ref();
+        if workload.is_some_and(|workload| workload.egress.is_some()) {
+            let chain = format!("dns_rate_of{ifindex}");
+            content.chain(&chain, format!("{DNS_LIMIT} drop"));
 
-    format!(
-        r#"
-        chain other_dns {{
-            type filter hook input priority 1001; policy accept;
-            meta l4proto {{ tcp, udp }} th dport 53 ip saddr . ip daddr {{ {pairs} }} counter drop
-        }}
-        "#
-    )
-}
-
-/// Returns an `inet` chain that rate-limits each sandbox, so that it cannot fill the queue of the
-/// host's DNS socket, which all containers share. Returns `None` if there are no sandboxes. The DNS
-/// servers inside containers need no limit, because each has its own queue.
-#[must_use]
-pub fn rate_chain(world: &World) -> Option<String> {
-    let mut rules = String::new();
-    for port in world.ports.values() {
-        let is_sandbox = port
-            .workload
-            .as_ref()
-            .is_some_and(|workload| workload.egress.is_some());
-        let sources = join(port.addresses.iter().filter(|own| own.is_ipv4()), ", ");
-        if is_sandbox && !sources.is_empty() {
-            writeln!(
-                rules,
-                "udp dport 53 ip saddr {{ {sources} }} {DNS_LIMIT} drop"
-            );
+            let sources = port.addresses.iter().filter(|own| own.is_ipv4());
+            jumps.extend(sources.map(|source| (source, format!("goto {chain}"))));
         }
     }
 
-    (!rules.is_empty()).then(|| dns_rate_chain(&rules))
-}
-
-/// Returns the chain that applies the rate limits of the sandboxes to packets for this host.
-fn dns_rate_chain(limits: &str) -> String {
-    format!(
-        r#"
-        chain dns_rate {{
-            type filter hook input priority 0; policy accept;
-            {limits}
-        }}
-        "#
-    )
+    if !jumps.is_empty() {
+        let jumps = content.map("dns_rates", "ipv4_addr : verdict", jumps);
+        let rule = format!("udp dport 53 ip saddr vmap {jumps}");
+        content.base_chain("dns_rate", ("filter", "input", 0), rule);
+    }
 }
 
 /// Returns a value in the form that is gossiped: printable, and of a limited length. A malformed

@@ -11,6 +11,7 @@ use weave_api_types::v1::policy::ConnectionVerdict;
 use weave_mesh::records::OriginStanding;
 use weave_mesh::records::Provenance;
 use weave_types::name::PeerName;
+use weave_types::nft_table::TableContent;
 
 use crate::compile::PolicyCompiler;
 use crate::document::Document;
@@ -470,13 +471,20 @@ fn a_node_port_is_closed_unless_no_backend_can_be_denied() {
         );
         assert!(is_allowed(&cluster, "web", "192.168.0.2", "2000"));
 
-        let chains = crate::kubernetes::node_ports::chains(&on_node(&cluster), "weave").unwrap();
+        let chains = node_script(&on_node(&cluster));
         assert_eq!(
             chains.contains("{ 6 . 2000 } goto denied"),
             !expected,
             "{chains}"
         );
     }
+}
+
+/// Returns the script that creates the nftables rules of a node.
+fn node_script(world: &World) -> String {
+    let mut content = TableContent::default();
+    crate::kubernetes::node_ports::write(&mut content, world, "weave");
+    content.changes_since(&TableContent::default(), "inet t")
 }
 
 #[test]
@@ -630,15 +638,16 @@ fn pods_like_known_ones_change_only_their_addresses() {
 
 #[test]
 fn rules_that_do_not_fit_close_only_their_pods() {
-    let blocks: Vec<_> = (0..600)
-        .map(|n| json!({"ipBlock": {"cidr": format!("11.{}.{}.0/24", n / 256, n % 256)}}))
-        .collect();
     let ports: Vec<_> = (1..600).map(|n| json!({"port": 2 * n})).collect();
+    let rules: Vec<_> = (0..600)
+        .map(|n| json!({"ipBlock": {"cidr": format!("11.{}.{}.0/24", n / 256, n % 256)}}))
+        .map(|block| json!({"from": [block], "ports": ports}))
+        .collect();
     let mut large = to_db().1;
     large["metadata"]["name"] = "large".into();
     large["spec"] = json!({
         "podSelector": {"matchLabels": {"app": "db"}},
-        "ingress": [{"from": blocks, "ports": ports}],
+        "ingress": rules,
     });
 
     let mut world = on_node(&cluster_with(&[
@@ -728,14 +737,14 @@ fn with_ipvs_a_pod_reaches_only_the_allowed_endpoints_on_its_node() {
     let cluster = cluster_with(&objects);
 
     let mut world = on_node(&cluster);
-    let chains = crate::kubernetes::node_ports::chains(&world, "weave").unwrap();
+    let chains = node_script(&world);
     assert!(!chains.contains("ipvs"), "{chains}");
 
     world
         .exempt
         .insert([192, 168, 0, 1].into(), EgressExemption::NodePorts);
     cluster.fill(&mut world);
-    let chains = crate::kubernetes::node_ports::chains(&world.finish(), "weave").unwrap();
+    let chains = node_script(&world.finish());
     assert!(
         chains.contains("{ 192.168.0.1 . 6 . 6443 } return"),
         "{chains}"

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use weave_common::policy::{AddressIdentity, Verdict};
+use weave_types::nft_table::TableContent;
 
 use crate::Direction;
 use crate::compile::PolicyCompiler;
@@ -169,14 +170,73 @@ fn the_number_of_a_rule_tells_whether_it_is_the_isolation() {
     }
 }
 
+fn blocks(count: u32) -> Vec<Value> {
+    let address = |n: u32| Ipv4Addr::from_bits(0xc612_0000 + 2 * n);
+    (0..count)
+        .map(|n| json!({"ipBlock": {"cidr": format!("{}/32", address(n))}}))
+        .collect()
+}
+
+fn ports(count: u16) -> Vec<Value> {
+    (1..=count).map(|n| json!({"port": 2 * n})).collect()
+}
+
+fn rule_for_each_block(block_count: u32, port_count: u16) -> Vec<Value> {
+    let ports = ports(port_count);
+    let blocks = blocks(block_count).into_iter();
+    blocks
+        .map(|block| json!({"from": [block], "ports": ports}))
+        .collect()
+}
+
+#[test]
+fn the_blocks_and_ports_of_a_rule_add_up_and_do_not_multiply() {
+    let spec = json!({"ingress": [{"from": blocks(3000), "ports": ports(3000)}]});
+    let world = world([policy(APPS[0], spec)]);
+    assert_eq!(crate::compile::check_size(&world.documents[0]), Ok(()));
+
+    let tables = PolicyCompiler::default().compile(&world);
+    assert!(tables.too_large.is_empty() && tables.verdicts.len() < 3100);
+
+    let mut content = TableContent::default();
+    assert!(crate::netfilter::write(&mut content, &world, "weave").is_empty());
+    let script = content.changes_since(&TableContent::default(), "inet t");
+    assert!(script.lines().count() < 40 && script.contains("198.18.23.110"));
+}
+
+#[test]
+fn a_document_that_cannot_fit_is_refused_with_its_limit() {
+    for (rules, limit) in [
+        (rule_for_each_block(600, 600), "262144 entries"),
+        (vec![json!({}); 16_385], "16384 rules"),
+    ] {
+        let world = world([policy(APPS[0], json!({"ingress": rules}))]);
+        let refusal = crate::compile::check_size(&world.documents[0]).unwrap_err();
+        assert!(refusal.to_string().contains(limit), "{refusal}");
+    }
+}
+
+#[test]
+fn rules_beyond_the_limit_of_nftables_close_only_their_containers() {
+    let huge = policy(APPS[0], json!({"ingress": vec![json!({}); 70_000]}));
+    let world = world([huge, policy(APPS[1], json!({"ingress": [{}]}))]);
+
+    let mut content = TableContent::default();
+    let closed = crate::netfilter::write(&mut content, &world, "weave");
+    let script = content.changes_since(&TableContent::default(), "inet t");
+
+    assert!(
+        !closed.is_empty() && script.lines().count() < 40,
+        "{script}"
+    );
+    for address in closed {
+        assert_eq!(world.workload(address).unwrap().labels["app"], APPS[0]);
+    }
+}
+
 #[test]
 fn rule_sets_that_fit_only_one_by_one_are_closed_until_the_rest_fits() {
-    let blocks: Vec<_> = (0..220)
-        .map(|n| json!({"ipBlock": {"cidr": format!("11.0.{n}.0/25")}}))
-        .collect();
-    let ports: Vec<_> = (1..1000).map(|n| json!({"port": 2 * n})).collect();
-    let documents =
-        APPS.map(|app| policy(app, json!({"ingress": [{"from": blocks, "ports": ports}]})));
+    let documents = APPS.map(|app| policy(app, json!({"ingress": rule_for_each_block(220, 999)})));
 
     assert_eq!(
         PolicyCompiler::default()

@@ -3,17 +3,18 @@
 //! in containers, and deletes stale connection tracking entries.
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use weave_container_net::reply_route;
-use weave_firewall::managed::ManagedTable;
+use weave_firewall::managed::IncrementalTable;
 use weave_firewall::mesh_ports;
 use weave_firewall::service::conntrack::{self, TrackedFlow};
-use weave_firewall::service::rules::{self, Frontend, PortForward};
-use weave_firewall::service::{self, Protocol, Service, ServiceDirection};
+use weave_firewall::service::rules::{self, Frontend, Listener, PortForward};
+use weave_firewall::service::{self, ListenSpec, Protocol, Service, ServiceDirection};
 use weave_host_net::ipv6;
 use weave_host_net::weave_link::WeaveLink;
 use weave_netlink::link::Link;
@@ -24,8 +25,8 @@ use weave_reconciler::policy::Enforced;
 use weave_reconciler::{HostHandle, TrafficRules};
 use weave_types::address::IpNetwork;
 
-use super::plan::{HostState, ServicePlan, ServicePlanner, TargetRoute};
-use super::relay::Relay;
+use super::plan::{HostState, ListenerTargets, ServicePlan, ServicePlanner, TargetRoute};
+use super::relay::{Relay, RelayRoute};
 use super::targets::TargetFindings;
 
 /// Time after which the routes in a container are written again, as the container may have changed
@@ -39,6 +40,36 @@ struct ReplyRoute {
     written: Instant,
 }
 
+/// Where the connections of all services go.
+#[derive(Default)]
+pub(super) struct Forwarding {
+    listeners: Vec<ListenerTargets>,
+    /// Addresses from which this host reaches the targets.
+    sources: BTreeMap<IpAddr, IpAddr>,
+}
+
+impl Forwarding {
+    /// Returns each pair of a frontend and a target.
+    pub(super) fn connections(&self) -> Vec<ForwardedConnection> {
+        let mut all = Vec::new();
+        for ListenerTargets {
+            listener, targets, ..
+        } in &self.listeners
+        {
+            for ip in &listener.addresses {
+                all.extend(targets.iter().map(|target| ForwardedConnection {
+                    frontend: SocketAddr::new(*ip, listener.port),
+                    protocol: listener.protocol as u8,
+                    target: *target,
+                    source: *self.sources.get(&target.ip()).unwrap_or(ip),
+                }));
+            }
+        }
+
+        all
+    }
+}
+
 /// State of all services in the kernel.
 pub(super) struct InstalledServices {
     nl: Netlink,
@@ -50,15 +81,16 @@ pub(super) struct InstalledServices {
     ranges: Vec<IpNetwork>,
     /// Interfaces as of the latest [`InstalledServices::read_host`].
     links: Vec<Link>,
-    relays: BTreeMap<Frontend, Relay>,
+    /// Relays by service, protocol, and whether they serve IPv6.
+    relays: HashMap<(ListenSpec, Protocol, bool), Relay>,
     /// Cached results of [`reply_route::ensure`], keyed by interface index, target and protocol.
     reply_routes: BTreeMap<(u32, SocketAddr, Protocol), ReplyRoute>,
-    /// Addresses from which this host reaches the targets.
-    sources: BTreeMap<IpAddr, IpAddr>,
-    /// Targets of all frontends, for `weave policy check`.
-    pub(super) forwarded: watch::Sender<Vec<ForwardedConnection>>,
-    forwards: Vec<PortForward>,
-    table: ManagedTable,
+    /// Routes to the targets as of the latest plans; `None` if there is none.
+    paths: BTreeMap<IpAddr, Option<underlay::UnderlayPath>>,
+    /// For `weave policy check`.
+    pub(super) forwarding: watch::Sender<Forwarding>,
+    forwards: Arc<ForwardIndex>,
+    table: IncrementalTable,
 }
 
 impl InstalledServices {
@@ -72,12 +104,12 @@ impl InstalledServices {
             bridge: host.config().options.weave_bridge.clone(),
             ranges: ipv6::complete(host.config().ipv6, &range),
             links: Vec::new(),
-            relays: BTreeMap::new(),
+            relays: HashMap::new(),
             reply_routes: BTreeMap::new(),
-            sources: BTreeMap::new(),
-            forwarded: watch::Sender::default(),
-            forwards: Vec::new(),
-            table: ManagedTable::new(rules::TABLES),
+            paths: BTreeMap::new(),
+            forwarding: watch::Sender::default(),
+            forwards: Arc::default(),
+            table: IncrementalTable::new(rules::TABLES),
         }
     }
 
@@ -135,7 +167,7 @@ impl InstalledServices {
         services: &[(&Service, TargetFindings)],
     ) -> Result<Vec<ServicePlan>, NetError> {
         let mut plans = Vec::new();
-        self.sources.clear();
+        self.paths.clear();
         self.reply_routes
             .retain(|_, route| !services.is_empty() && route.written.elapsed() < ROUTE_AGE);
         if services.is_empty() {
@@ -166,17 +198,20 @@ impl InstalledServices {
         host: &HostState,
         target: SocketAddr,
     ) -> TargetRoute {
-        let frontends = host.frontends(&service.listen);
-        if frontends.iter().any(|(address, _)| *address == target) {
+        let mut own = host.addresses_in(&service.listen.place);
+        if target.port() == service.listen.port && own.any(|ip| ip == target.ip()) {
             return TargetRoute::Unusable("the target is the service itself".to_owned());
         }
 
-        let path = underlay::path_to(&self.nl, target.ip()).await;
-        self.sources
-            .extend(path.iter().map(|path| (target.ip(), path.source)));
+        let path = match self.paths.entry(target.ip()) {
+            Entry::Occupied(known) => known.get().clone(),
+            Entry::Vacant(new) => new
+                .insert(underlay::path_to(&self.nl, target.ip()).await.ok())
+                .clone(),
+        };
         let networks = self.node.networks();
         if let Some(entry) = networks.at(target.ip())
-            && !path.as_ref().is_ok_and(|path| {
+            && !path.as_ref().is_some_and(|path| {
                 networks.at(path.source) == Some(entry)
                     && (path.local || self.leads_to(path, target.ip()))
             })
@@ -188,16 +223,16 @@ impl InstalledServices {
         }
 
         match path {
-            Ok(path) if path.local => TargetRoute::Local,
-            Ok(path) if self.leads_to(&path, target.ip()) => {
+            Some(path) if path.local => TargetRoute::Local,
+            Some(path) if self.leads_to(&path, target.ip()) => {
                 TargetRoute::Overlay(self.route_replies(service, target).await)
             }
             _ if self.ranges.iter().any(|range| range.contains(target.ip())) => TargetRoute::Unusable(
                 "this host has no address in its subnet: run 'weave expose --for-services net:SUBNET'"
                     .to_owned(),
             ),
-            Ok(_) => TargetRoute::External,
-            Err(_) => TargetRoute::Unusable("no route".to_owned()),
+            Some(_) => TargetRoute::External,
+            None => TargetRoute::Unusable("no route".to_owned()),
         }
     }
 
@@ -262,37 +297,40 @@ impl InstalledServices {
         plans: &mut [ServicePlan],
         keep_rules: bool,
     ) -> Result<(), NetError> {
-        let forwards = self.update_relays(plans).await;
+        let forwards = self.update_relays(plans);
 
-        let mut forwarded = Vec::new();
-        for (&(frontend, protocol), choice) in plans.iter().flat_map(|plan| &plan.frontends) {
-            forwarded.extend(choice.targets.iter().map(|target| ForwardedConnection {
-                frontend,
-                protocol: protocol as u8,
-                target: *target,
-                source: *self.sources.get(&target.ip()).unwrap_or(&frontend.ip()),
-            }));
-        }
-        self.forwarded.send_replace(forwarded);
+        let paths = self.paths.iter();
+        self.forwarding.send_replace(Forwarding {
+            listeners: plans
+                .iter_mut()
+                .flat_map(|plan| plan.listeners.drain(..))
+                .collect(),
+            sources: paths
+                .filter_map(|(ip, path)| Some((*ip, path.as_ref()?.source)))
+                .collect(),
+        });
 
-        let frontends: BTreeSet<Frontend> = self.relays.keys().copied().collect();
-        self.traffic_rules.admit_services(frontends).await;
+        let listeners = forwards.iter().map(|forward| forward.listener.clone());
+        self.traffic_rules.admit_services(listeners.collect()).await;
         if keep_rules {
             return Ok(());
         }
 
         let ns = self.nl.ns();
-        let had_rules = self.table.is_installed() || !self.forwards.is_empty();
-        let script = (!plans.is_empty()).then(|| rules::script(&forwards));
-        if had_rules && script.is_none() {
+        let had_rules = self.table.is_installed() || !self.forwards.0.is_empty();
+        let mut content = self.table.draft();
+        if !plans.is_empty() {
+            rules::write(&mut content, &forwards);
+        } else if had_rules {
             reply_route::clear_services(&self.nl).await?;
         }
-        let is_written = self.table.set(ns, script).await?;
-        if !is_written || (self.forwards.is_empty() && forwards.is_empty()) {
+        let is_written = self.table.set(ns, content).await?;
+        if !is_written || (self.forwards.0.is_empty() && forwards.is_empty()) {
             return Ok(());
         }
 
-        let old = std::mem::replace(&mut self.forwards, forwards.clone());
+        let forwards = Arc::new(ForwardIndex::new(forwards));
+        let old = std::mem::replace(&mut self.forwards, Arc::clone(&forwards));
         if let Err(error) = conntrack::delete(ns, move |flow| is_stale(flow, &old, &forwards)).await
         {
             tracing::warn!(%error, "UDP clients of services may stay with their previous targets");
@@ -301,49 +339,79 @@ impl InstalledServices {
         Ok(())
     }
 
-    /// Gives each frontend (listen address and protocol) a relay with the current targets, and
-    /// stops all other relays. Returns the NAT rules of the frontends.
-    async fn update_relays(&mut self, plans: &mut [ServicePlan]) -> Vec<PortForward> {
+    /// Gives each listener a relay with the current targets, and stops all other relays. Returns
+    /// the NAT rules of the listeners.
+    fn update_relays(&mut self, plans: &mut [ServicePlan]) -> Vec<PortForward> {
         let mut running = std::mem::take(&mut self.relays);
+        let mut taken = BTreeMap::<_, BTreeSet<IpAddr>>::new();
         let mut forwards = Vec::new();
 
         for plan in plans {
-            for (frontend, choice) in &plan.frontends {
-                let relay = match running.remove(frontend) {
-                    Some(relay) => Ok(relay),
-                    // An address has moved to the interface of another service with the same port.
-                    None if self.relays.contains_key(frontend) => {
-                        Err(std::io::ErrorKind::AddrInUse.into())
-                    }
-                    None => Relay::start(*frontend, &self.policy),
+            for choice in &plan.listeners {
+                let mut listener = choice.listener.clone();
+                let Listener { port, protocol, .. } = listener;
+                let mut fail = |ip: IpAddr, error: &std::io::Error| {
+                    let address = SocketAddr::new(ip, port);
+                    let text = format!("cannot listen at {address}/{protocol}: {error}");
+                    plan.status.errors.push(text);
                 };
 
-                let (address, protocol) = frontend;
-                let relay = match relay {
+                // An address can move to the interface of another service with the same port.
+                let taken = taken.entry((port, protocol)).or_default();
+                for ip in listener.addresses.extract_if(.., |ip| !taken.insert(*ip)) {
+                    fail(ip, &std::io::ErrorKind::AddrInUse.into());
+                }
+                let Some(&first) = listener.addresses.first() else {
+                    continue;
+                };
+
+                let key = (plan.listen.clone(), protocol, listener.is_ipv6());
+                let start = || Relay::start(&listener, &self.policy);
+                let relay = match running.remove(&key).map_or_else(start, Ok) {
                     Ok(relay) => relay,
                     Err(error) => {
-                        plan.status
-                            .errors
-                            .push(format!("cannot listen at {address}/{protocol}: {error}"));
+                        fail(first, &error);
                         continue;
                     }
                 };
 
-                relay.targets.send_replace(choice.targets.clone());
+                relay.route.send_replace(RelayRoute {
+                    addresses: listener.addresses.clone(),
+                    targets: choice.targets.clone(),
+                });
                 forwards.push(PortForward {
-                    frontend: *frontend,
-                    interfaces: plan.interfaces.clone(),
-                    is_public: plan.is_public,
-                    shut_interfaces: plan.shut_interfaces.clone(),
+                    listener,
+                    audience: plan.audience.clone(),
                     destinations: choice.in_kernel.clone(),
-                    relay: relay.address,
+                    relay_port: relay.port,
                     refuses: choice.targets.is_empty(),
                 });
-                self.relays.insert(*frontend, relay);
+                self.relays.insert(key, relay);
             }
         }
 
         forwards
+    }
+}
+
+/// Forwards by their port and protocol.
+#[derive(Default)]
+struct ForwardIndex(BTreeMap<(u16, Protocol), Vec<PortForward>>);
+
+impl ForwardIndex {
+    fn new(forwards: Vec<PortForward>) -> Self {
+        let mut index = Self::default();
+        for forward in forwards {
+            let key = (forward.listener.port, forward.listener.protocol);
+            index.0.entry(key).or_default().push(forward);
+        }
+
+        index
+    }
+
+    fn at(&self, (address, protocol): Frontend) -> Option<&PortForward> {
+        let mut candidates = self.0.get(&(address.port(), protocol))?.iter();
+        candidates.find(|forward| forward.listener.addresses.contains(&address.ip()))
     }
 }
 
@@ -356,14 +424,15 @@ fn has_address(link: &Link, ip: IpAddr) -> bool {
 /// Returns whether a flow must end after the rules have changed from `old` to `new`: all flows of a
 /// removed service, and UDP flows that the new rules would not create. TCP connections stay with
 /// their server.
-fn is_stale(flow: TrackedFlow, old: &[PortForward], new: &[PortForward]) -> bool {
-    let Some(forward) = new.iter().find(|forward| forward.frontend == flow.frontend) else {
-        return old.iter().any(|forward| forward.frontend == flow.frontend);
+fn is_stale(flow: TrackedFlow, old: &ForwardIndex, new: &ForwardIndex) -> bool {
+    let Some(forward) = new.at(flow.frontend) else {
+        return old.at(flow.frontend).is_some();
     };
 
+    let relay = SocketAddr::new(flow.frontend.0.ip(), forward.relay_port);
     let mut destinations = forward.destinations.iter();
     let is_valid = destinations.any(|to| {
         to.address == flow.destination && (to.keeps_client || flow.seen_as.ip() != flow.client.ip())
     });
-    flow.frontend.1 == Protocol::Udp && !is_valid && flow.destination != forward.relay
+    flow.frontend.1 == Protocol::Udp && !is_valid && flow.destination != relay
 }

@@ -6,12 +6,13 @@
 //!
 //! # Design
 //!
-//! From the results of those tasks, a pure function (`plan`) decides for each listen address and
+//! From the results of those tasks, a pure function (`plan`) decides for each address family and
 //! protocol whether connections are forwarded by the kernel's NAT or by a proxy in the daemon
-//! (`relay`). After each change, `installed` replaces the nftables table, and deletes UDP flows to
+//! (`relay`). After each change, `installed` updates the nftables table, and deletes UDP flows to
 //! former targets from connection tracking.
 #![forbid(unsafe_code)]
 
+mod datagrams;
 mod installed;
 mod plan;
 mod probe;
@@ -20,6 +21,7 @@ mod requests;
 mod sessions;
 mod targets;
 
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -35,7 +37,7 @@ use weave_policy::explain::ForwardedConnection;
 use weave_reconciler::HostHandle;
 use weave_store::Store;
 
-use self::installed::InstalledServices;
+use self::installed::{Forwarding, InstalledServices};
 use self::targets::{TargetResolver, WatchedService};
 
 /// Interval at which the addresses, routes and settings of the host are read again.
@@ -63,7 +65,7 @@ pub enum ServiceChange {
 pub struct Services {
     changes: mpsc::Sender<(ServiceChange, Answer)>,
     status: watch::Receiver<Vec<ServiceStatus>>,
-    forwarded: watch::Receiver<Vec<ForwardedConnection>>,
+    forwarding: watch::Receiver<Forwarding>,
 }
 
 impl Services {
@@ -96,7 +98,7 @@ impl Services {
         let services = Self {
             changes,
             status: worker.status.subscribe(),
-            forwarded: worker.installed.forwarded.subscribe(),
+            forwarding: worker.installed.forwarding.subscribe(),
         };
         let task = worker.run(saved, requests);
         (services, task)
@@ -114,7 +116,7 @@ impl Services {
 
     /// Returns where the connections of all services go.
     pub fn forwarded(&self) -> Vec<ForwardedConnection> {
-        self.forwarded.borrow().clone()
+        self.forwarding.borrow().connections()
     }
 
     /// Returns the state of all services.
@@ -141,10 +143,7 @@ impl ServiceWorker {
         mut requests: mpsc::Receiver<(ServiceChange, Answer)>,
     ) {
         let mut firewall = self.host.firewall_changes();
-        self.services = saved
-            .into_iter()
-            .map(|service| self.watch(service))
-            .collect();
+        self.services = self.watch(&saved);
         self.grace = self
             .installed
             .adopt()
@@ -170,11 +169,19 @@ impl ServiceWorker {
         }
     }
 
-    /// Returns the running watcher of an unchanged service, or starts one.
-    fn watch(&self, service: Service) -> Arc<WatchedService> {
-        let mut all = self.services.iter();
-        let running = all.find(|watched| watched.service == service).cloned();
-        running.unwrap_or_else(|| Arc::new(WatchedService::start(service, self.resolver.clone())))
+    /// Returns the running watcher of each unchanged service, and starts the others.
+    fn watch(&self, services: &[Service]) -> Vec<Arc<WatchedService>> {
+        let running = self.services.iter();
+        let running: HashMap<_, _> = running.map(|one| (&one.service.listen, one)).collect();
+
+        let watch = |service: &Service| match running.get(&service.listen) {
+            Some(watched) if watched.service == *service => Arc::clone(watched),
+            _ => Arc::new(WatchedService::start(
+                service.clone(),
+                self.resolver.clone(),
+            )),
+        };
+        services.iter().map(watch).collect()
     }
 
     async fn change(&mut self, change: ServiceChange) -> Result<(), RequestError> {
@@ -190,10 +197,7 @@ impl ServiceWorker {
             .collect();
         requests::apply(&mut list, change, &host, self.host.config().options.port)?;
 
-        let new: Vec<Arc<WatchedService>> = list
-            .iter()
-            .map(|service| self.watch(service.clone()))
-            .collect();
+        let new = self.watch(&list);
 
         // The old targets serve the clients until the new ones are known.
         let looked_up =
@@ -259,7 +263,7 @@ impl ServiceWorker {
         }
 
         let before = self.status.send_replace(status.clone());
-        let known: Vec<String> = before.iter().flat_map(ServiceStatus::problems).collect();
+        let known: HashSet<String> = before.iter().flat_map(ServiceStatus::problems).collect();
         for problem in status.iter().flat_map(ServiceStatus::problems) {
             if !known.contains(&problem) {
                 tracing::info!(%problem, "a service has a problem");

@@ -1,7 +1,7 @@
 //! Decides where the connections of a service go, and describes the result for the status. No I/O.
 //!
 //! A [`ServicePlanner`] combines a service with the host's state and with what is known about its
-//! targets. The resulting [`ServicePlan`] lists the targets of each frontend, and whether the
+//! targets. The resulting [`ServicePlan`] lists the targets of each listener, and whether the
 //! kernel or the relay forwards to them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use weave_api_types::service::{ServiceStatus, TargetStatus};
 use weave_api_types::v1::services::ServiceKind;
-use weave_firewall::service::rules::{Frontend, NatDestination};
+use weave_firewall::service::rules::{Audience, Frontend, Listener, NatDestination};
 use weave_firewall::service::{ListenScope, ListenSpec, Protocol, Service, ServiceDirection};
 
 use super::targets::TargetFindings;
@@ -35,12 +35,33 @@ pub(super) struct HostState {
 impl HostState {
     /// Returns the frontends of a service: each address and protocol at which it listens now.
     pub(super) fn frontends(&self, listen: &ListenSpec) -> BTreeSet<Frontend> {
-        self.addresses
-            .iter()
-            .filter(|(interface, ip)| self.is_in_scope(&listen.place, interface, *ip))
-            .map(|(_, ip)| SocketAddr::new(*ip, listen.port))
+        self.addresses_in(&listen.place)
+            .map(|ip| SocketAddr::new(ip, listen.port))
             .flat_map(|address| listen.protocols().map(move |protocol| (address, protocol)))
             .collect()
+    }
+
+    /// Returns the same frontends, grouped by address family and protocol.
+    fn listeners(&self, listen: &ListenSpec) -> impl Iterator<Item = Listener> {
+        let (ipv4, ipv6): (BTreeSet<IpAddr>, _) =
+            self.addresses_in(&listen.place).partition(IpAddr::is_ipv4);
+        let families = [ipv4, ipv6].into_iter().filter(|all| !all.is_empty());
+
+        families.flat_map(move |addresses| {
+            listen.protocols().map(move |protocol| Listener {
+                addresses: addresses.clone(),
+                port: listen.port,
+                protocol,
+            })
+        })
+    }
+
+    /// Returns the addresses at which a service with this scope listens now.
+    pub(super) fn addresses_in(&self, scope: &ListenScope) -> impl Iterator<Item = IpAddr> {
+        self.addresses
+            .iter()
+            .filter(|(interface, ip)| self.is_in_scope(scope, interface, *ip))
+            .map(|(_, ip)| *ip)
     }
 
     /// Returns whether a service with this scope listens at an address of the given interface.
@@ -97,18 +118,16 @@ pub(super) enum TargetRoute {
 
 /// Decisions for one service.
 pub(super) struct ServicePlan {
-    /// Interfaces whose clients the kernel forwards.
-    pub(super) interfaces: BTreeSet<String>,
-    /// Whether clients that arrive on interfaces outside `interfaces` are served too.
-    pub(super) is_public: bool,
-    /// Interfaces whose clients are not served even if `is_public` is set.
-    pub(super) shut_interfaces: BTreeSet<String>,
-    pub(super) frontends: BTreeMap<Frontend, FrontendTargets>,
+    pub(super) listen: ListenSpec,
+    pub(super) audience: Audience,
+    pub(super) listeners: Vec<ListenerTargets>,
     pub(super) status: ServiceStatus,
 }
 
-/// Targets of one frontend.
-pub(super) struct FrontendTargets {
+/// Targets of one listener.
+#[derive(Clone)]
+pub(super) struct ListenerTargets {
+    pub(super) listener: Listener,
     pub(super) targets: Vec<SocketAddr>,
     /// The same targets if the kernel can forward to all of them; otherwise empty.
     pub(super) in_kernel: Vec<NatDestination>,
@@ -125,18 +144,18 @@ pub(super) struct ServicePlanner<'a> {
 impl ServicePlanner<'_> {
     pub(super) fn plan(&self) -> ServicePlan {
         let Self { service, host, .. } = self;
-        let mut frontends = BTreeMap::new();
+        let mut listeners = Vec::new();
         let mut notes = BTreeSet::new();
 
-        for frontend in host.frontends(&service.listen) {
-            let targets = self.choose(frontend);
+        for listener in host.listeners(&service.listen) {
+            let targets = self.choose(&listener);
             let mut in_kernel = targets
                 .iter()
-                .map(|target| self.destination(frontend, *target))
+                .map(|target| self.destination(&listener, *target))
                 .collect::<Option<Vec<_>>>()
                 .unwrap_or_default();
 
-            let family = usize::from(frontend.0.is_ipv6());
+            let family = usize::from(listener.is_ipv6());
             if !in_kernel.is_empty() && !host.forwarding[family] {
                 in_kernel.clear();
                 let (name, setting) = FORWARDING[family];
@@ -144,7 +163,11 @@ impl ServicePlanner<'_> {
                     "the daemon relays {name}; the kernel is faster: sysctl {setting}=1"
                 ));
             }
-            frontends.insert(frontend, FrontendTargets { targets, in_kernel });
+            listeners.push(ListenerTargets {
+                listener,
+                targets,
+                in_kernel,
+            });
         }
 
         let no_address = match service.kind {
@@ -163,8 +186,8 @@ impl ServicePlanner<'_> {
                 ServiceDirection::Route => ServiceKind::Route,
             },
             listen: service.listen.to_string(),
-            targets: self.describe_targets(&frontends),
-            errors: frontends
+            targets: self.describe_targets(&listeners),
+            errors: listeners
                 .is_empty()
                 .then(|| no_address.to_owned())
                 .into_iter()
@@ -173,18 +196,21 @@ impl ServicePlanner<'_> {
         };
 
         ServicePlan {
-            interfaces: host.interfaces(service),
-            is_public: service.kind != ServiceDirection::Import,
-            shut_interfaces: host.shut_interfaces(service),
-            frontends,
+            listen: service.listen.clone(),
+            audience: Audience {
+                interfaces: host.interfaces(service),
+                is_public: service.kind != ServiceDirection::Import,
+                shut_interfaces: host.shut_interfaces(service),
+            },
+            listeners,
             status,
         }
     }
 
-    /// Returns the targets of a frontend: preferably those that are up, and among them those of the
+    /// Returns the targets of a listener: preferably those that are up, and among them those of the
     /// same address family. If all are down, all are tried, so that the first one to return serves
     /// its clients before the next probe.
-    fn choose(&self, frontend: Frontend) -> Vec<SocketAddr> {
+    fn choose(&self, listener: &Listener) -> Vec<SocketAddr> {
         let usable = self
             .routes
             .iter()
@@ -192,18 +218,18 @@ impl ServicePlanner<'_> {
             .map(|(target, _)| *target);
         let best = usable
             .clone()
-            .map(|target| self.rank(frontend, target))
+            .map(|target| self.rank(listener, target))
             .min();
 
         usable
-            .filter(|target| Some(self.rank(frontend, *target)) == best)
+            .filter(|target| Some(self.rank(listener, *target)) == best)
             .collect()
     }
 
     /// Returns the sort key of a target; lower is better.
-    fn rank(&self, (address, protocol): Frontend, target: SocketAddr) -> (bool, bool) {
-        let is_down = self.failure(target, protocol).is_some();
-        (is_down, target.is_ipv4() != address.is_ipv4())
+    fn rank(&self, listener: &Listener, target: SocketAddr) -> (bool, bool) {
+        let is_down = self.failure(target, listener.protocol).is_some();
+        (is_down, target.is_ipv6() != listener.is_ipv6())
     }
 
     fn failure(&self, target: SocketAddr, protocol: Protocol) -> Option<String> {
@@ -220,34 +246,27 @@ impl ServicePlanner<'_> {
     }
 
     /// Returns how the kernel forwards to a target; `None` if only the relay can.
-    fn destination(
-        &self,
-        (frontend, protocol): Frontend,
-        address: SocketAddr,
-    ) -> Option<NatDestination> {
+    fn destination(&self, listener: &Listener, address: SocketAddr) -> Option<NatDestination> {
         let keeps_client = match self.routes.get(&address)? {
             // An import's clients arrive on the bridge, which never forwards a frame from the
             // overlay back to the overlay. Only the relay can serve them.
             TargetRoute::Overlay(_) if self.service.kind == ServiceDirection::Import => {
                 return None;
             }
-            TargetRoute::Overlay(returning) => returning.contains(&protocol),
+            TargetRoute::Overlay(returning) => returning.contains(&listener.protocol),
             TargetRoute::External => false,
             TargetRoute::Local | TargetRoute::Unusable(_) => return None,
         };
 
-        let is_translatable =
-            frontend.is_ipv4() == address.is_ipv4() && !frontend.ip().is_loopback();
+        let is_translatable = listener.is_ipv6() == address.is_ipv6()
+            && !listener.addresses.iter().all(IpAddr::is_loopback);
         is_translatable.then_some(NatDestination {
             address,
             keeps_client,
         })
     }
 
-    fn describe_targets(
-        &self,
-        frontends: &BTreeMap<Frontend, FrontendTargets>,
-    ) -> Vec<TargetStatus> {
+    fn describe_targets(&self, listeners: &[ListenerTargets]) -> Vec<TargetStatus> {
         let mut all = Vec::new();
         for (position, target) in self.service.targets.iter().enumerate() {
             let named = TargetStatus {
@@ -276,15 +295,15 @@ impl ServicePlanner<'_> {
                     address: *address,
                     keeps_client: true,
                 };
-                let keeping = frontends
+                let keeping = listeners
                     .iter()
-                    .filter(|(_, choice)| choice.in_kernel.contains(&kept));
+                    .filter(|choice| choice.in_kernel.contains(&kept));
                 all.push(TargetStatus {
                     address: Some(*address),
                     checked: self.findings.health.contains_key(address),
                     down: self.down(*address),
                     sees_client: keeping
-                        .map(|((_, protocol), _)| protocol.to_string())
+                        .map(|choice| choice.listener.protocol.to_string())
                         .collect(),
                     ..named.clone()
                 });

@@ -4,7 +4,7 @@
 //!
 //! The target sees this host instead of the client, so the relay applies network policy itself.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsRawFd;
@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use socket2::{Domain, Socket, Type};
 use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::{Notify, oneshot, watch};
@@ -19,12 +20,13 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use weave_common::policy::mark;
 use weave_firewall::service::Protocol;
-use weave_firewall::service::rules::Frontend;
+use weave_firewall::service::rules::Listener;
 use weave_os::sockopt;
 use weave_policy::workload::Port;
 use weave_policy::world::World;
 use weave_sockets::{SocketClaim, SocketKey};
 
+use super::datagrams::{self, FlowEnds, MAX_DATAGRAM};
 use super::sessions::{RelayClient, RelaySessionTable};
 use weave_reconciler::policy::Enforced;
 
@@ -43,14 +45,23 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const UDP_IDLE: Duration = Duration::from_secs(120);
 /// Delay after an error of a listening socket, which prevents a busy loop.
 const ERROR_DELAY: Duration = Duration::from_millis(100);
-/// Maximum length of a datagram, in bytes.
-const MAX_DATAGRAM: usize = 65_535;
+/// Length of the queue of connections that have not been accepted yet.
+const BACKLOG: i32 = 1024;
 
-/// Listening socket for one frontend. Dropping it ends all its connections.
-pub(super) struct Relay {
-    pub(super) address: SocketAddr,
+/// What a relay serves.
+#[derive(Default)]
+pub(super) struct RelayRoute {
+    /// Addresses of this host at which clients are served. The socket is bound to all of them, so
+    /// the relay checks this itself, and stays closed elsewhere even if the firewall is flushed.
+    pub(super) addresses: BTreeSet<IpAddr>,
     /// Addresses to which new connections go in turn.
-    pub(super) targets: watch::Sender<Vec<SocketAddr>>,
+    pub(super) targets: Vec<SocketAddr>,
+}
+
+/// Socket for one listener. Dropping it ends all its connections.
+pub(super) struct Relay {
+    pub(super) port: u16,
+    pub(super) route: watch::Sender<RelayRoute>,
     _task: JoinSet<()>,
     /// Keeps the port open across a restart. The firewall rules that redirect to it outlive the
     /// daemon, so another program that bound it would receive the service's clients.
@@ -58,20 +69,19 @@ pub(super) struct Relay {
 }
 
 impl Relay {
-    /// Listens at the frontend's IP address, on a high port. The port is derived from the
-    /// frontend's port, so that the next daemon chooses the same one.
-    pub(super) fn start((frontend, protocol): Frontend, policy: &Enforced) -> io::Result<Self> {
-        let targets = watch::Sender::default();
+    /// Listens at a high port. It is derived from the listener's port, so that the next daemon
+    /// chooses the same one.
+    pub(super) fn start(listener: &Listener, policy: &Enforced) -> io::Result<Self> {
+        let route = watch::Sender::default();
         let mut task = JoinSet::new();
 
-        for port in (FIRST_PORT + frontend.port() % PORTS..=u16::MAX)
-            .filter(|port| *port != frontend.port())
-        {
-            let address = SocketAddr::new(frontend.ip(), port);
+        let ports = FIRST_PORT + listener.port % PORTS..=u16::MAX;
+        for port in ports.filter(|port| *port != listener.port) {
+            let address = SocketAddr::new(unspecified(listener.is_ipv6()), port);
             let balancer = Balancer {
-                frontend_port: frontend.port(),
-                protocol,
-                targets: targets.subscribe(),
+                frontend_port: listener.port,
+                protocol: listener.protocol,
+                route: route.subscribe(),
                 policy: policy.subscribe(),
                 count: 0,
             };
@@ -80,8 +90,8 @@ impl Relay {
                 started => {
                     return started.map(|claim| Self {
                         _claim: claim,
-                        address,
-                        targets,
+                        port,
+                        route,
                         _task: task,
                     });
                 }
@@ -98,20 +108,43 @@ fn listen(
     balancer: Balancer,
     task: &mut JoinSet<()>,
 ) -> io::Result<SocketClaim> {
+    let bind = |kind| {
+        let socket = Socket::new(Domain::for_address(address), kind, None)?;
+        if address.is_ipv6() {
+            socket.set_only_v6(true)?;
+        }
+        socket.set_reuse_address(kind == Type::STREAM)?;
+        socket.set_nonblocking(true)?;
+        socket.bind(&address.into()).map(|()| socket)
+    };
+
     match balancer.protocol {
         Protocol::Tcp => {
-            let (listener, claim) = weave_sockets::listen_tcp(address)?;
-            task.spawn(serve_tcp(TcpListener::from_std(listener)?, balancer));
+            let (listener, claim) = weave_sockets::open(SocketKey::Tcp(address), || {
+                let socket = bind(Type::STREAM)?;
+                socket.listen(BACKLOG).map(|()| socket)
+            })?;
+            task.spawn(serve_tcp(TcpListener::from_std(listener.into())?, balancer));
             Ok(claim)
         }
         Protocol::Udp => {
-            let (socket, claim) = weave_sockets::open(SocketKey::Udp(address, 0), || {
-                std::net::UdpSocket::bind(address)
-            })?;
-            socket.set_nonblocking(true)?;
-            task.spawn(serve_udp(Arc::new(UdpSocket::from_std(socket)?), balancer));
+            let (socket, claim) =
+                weave_sockets::open(SocketKey::Udp(address, 0), || bind(Type::DGRAM))?;
+            datagrams::report_destinations(&socket, address.is_ipv6())?;
+            task.spawn(serve_udp(
+                Arc::new(UdpSocket::from_std(socket.into())?),
+                balancer,
+            ));
             Ok(claim)
         }
+    }
+}
+
+fn unspecified(is_ipv6: bool) -> IpAddr {
+    if is_ipv6 {
+        Ipv6Addr::UNSPECIFIED.into()
+    } else {
+        Ipv4Addr::UNSPECIFIED.into()
     }
 }
 
@@ -119,19 +152,21 @@ fn listen(
 struct Balancer {
     frontend_port: u16,
     protocol: Protocol,
-    targets: watch::Receiver<Vec<SocketAddr>>,
+    route: watch::Receiver<RelayRoute>,
     policy: watch::Receiver<Option<Arc<World>>>,
     count: usize,
 }
 
 impl Balancer {
-    /// Admits a new session to the next target; `None` if there is no target, or if network policy
-    /// denies the next one. The kernel does not try another target either.
-    async fn admit(&mut self, client: IpAddr) -> Option<RelaySession> {
+    /// Admits a new session to the next target; `None` if the service doesn't listen at `local`, if
+    /// there is no target, or if network policy denies the next one. The kernel does not try another
+    /// target either.
+    async fn admit(&mut self, client: IpAddr, local: IpAddr) -> Option<RelaySession> {
         let world = self.policy.wait_for(Option::is_some).await.ok()?.clone()?;
 
+        let route = self.route.borrow();
+        let targets = route.addresses.contains(&local).then_some(&route.targets)?;
         self.count = self.count.wrapping_add(1);
-        let targets = self.targets.borrow();
         let target = *targets.get(self.count.checked_rem(targets.len())?)?;
 
         let protocol = self.protocol as u8;
@@ -211,12 +246,7 @@ pub(super) fn tcp_socket(target: SocketAddr) -> io::Result<TcpSocket> {
 
 /// Returns a UDP socket that exchanges datagrams with `target` only.
 pub(super) async fn connect_udp(target: SocketAddr) -> io::Result<UdpSocket> {
-    let any: IpAddr = match target {
-        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-
-    let socket = UdpSocket::bind((any, 0)).await?;
+    let socket = UdpSocket::bind((unspecified(target.is_ipv6()), 0)).await?;
     trust(&socket)?;
     socket.connect(target).await?;
     Ok(socket)
@@ -231,7 +261,10 @@ async fn serve_tcp(listener: TcpListener, mut balancer: Balancer) {
         };
 
         while tasks.try_join_next().is_some() {}
-        let session = balancer.admit(from.ip()).await;
+        let session = match client.local_addr() {
+            Ok(local) => balancer.admit(from.ip(), local.ip()).await,
+            Err(_) => None,
+        };
         tasks.spawn(async move {
             let is_complete = match session {
                 Some(mut session) => tokio::select! {
@@ -283,7 +316,7 @@ async fn relay_replies(
     mut session: RelaySession,
     server: Arc<UdpSocket>,
     listener: Arc<UdpSocket>,
-    client: SocketAddr,
+    client: FlowEnds,
     used: Arc<Notify>,
 ) {
     let replies = async {
@@ -297,7 +330,7 @@ async fn relay_replies(
             let mut reply = Vec::with_capacity(MAX_DATAGRAM);
             if server.try_recv_buf(&mut reply).is_ok() {
                 #[expect(clippy::let_underscore_must_use, reason = "UDP may lose datagrams")]
-                let _ = listener.send_to(&reply, client).await;
+                let _ = datagrams::reply(&listener, &reply, client).await;
             }
         }
     };
@@ -308,12 +341,10 @@ async fn relay_replies(
 }
 
 async fn serve_udp(listener: Arc<UdpSocket>, mut balancer: Balancer) {
-    let mut clients = HashMap::<SocketAddr, UdpClient>::new();
+    let mut clients = HashMap::<FlowEnds, UdpClient>::new();
     let mut tasks = JoinSet::new();
-    let mut datagram = Vec::with_capacity(MAX_DATAGRAM);
 
     loop {
-        datagram.clear();
         let received = tokio::select! {
             biased;
             Some(ended) = tasks.join_next() => {
@@ -322,18 +353,18 @@ async fn serve_udp(listener: Arc<UdpSocket>, mut balancer: Balancer) {
                 }
                 continue;
             }
-            received = listener.recv_buf_from(&mut datagram) => received,
+            received = datagrams::receive(&listener) => received,
         };
-        let Ok((_, client)) = received else {
+        let Ok((datagram, client)) = received else {
             sleep(ERROR_DELAY).await;
             continue;
         };
 
         let mut known = clients
             .remove(&client)
-            .filter(|known| balancer.targets.borrow().contains(&known.target));
+            .filter(|known| balancer.route.borrow().targets.contains(&known.target));
         if known.is_none()
-            && let Some(session) = balancer.admit(client.ip()).await
+            && let Some(session) = balancer.admit(client.client.ip(), client.local).await
             && let Ok(server) = connect_udp(session.target).await
         {
             let target = session.target;

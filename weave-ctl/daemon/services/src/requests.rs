@@ -12,7 +12,7 @@ use weave_node::RequestError::{self, BadRequest};
 use super::plan::HostState;
 
 /// Maximum number of services of one host.
-const MAX_SERVICES: usize = 256;
+const MAX_SERVICES: usize = 2048;
 /// Maximum number of targets of one service.
 const MAX_TARGETS: usize = 64;
 

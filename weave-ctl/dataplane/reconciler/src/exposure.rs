@@ -494,12 +494,8 @@ impl Exposure {
         table.invalidate();
         let written = table.set(ns, Some(script)).await;
 
-        let listed = match table.listed() {
-            Some(listed) => Ok(Some(listed.to_owned())),
-            None => gateway::rules(ns).await,
-        };
         // If `nft` cannot list the rules, keep what it has listed last.
-        if let Ok(listed) = listed {
+        if let Ok(listed) = gateway::rules(ns).await {
             *self.rules.lock().await = listed;
         }
         written?;

@@ -364,7 +364,7 @@ impl KernelPolicy {
                 is_enabled: world.has_rules(),
                 failure: None,
                 failed_ports,
-                too_large: state.tables.too_large.iter().copied().collect(),
+                too_large: state.too_large(&world),
             },
             Err(error) => EnforcementResult {
                 is_enabled: pins::is_enabled(&state.bpf_dir),
@@ -714,6 +714,18 @@ impl EnforcementState {
         self.tables = tables;
         self.flags = Some(flags);
         Ok(failed)
+    }
+
+    /// Returns the interface indices of the ports whose rules don't fit into the kernel.
+    fn too_large(&self, world: &World) -> Vec<u32> {
+        let mut ports = self.tables.too_large.clone();
+        ports.extend(
+            self.routed
+                .closed
+                .iter()
+                .filter_map(|address| world.port_of(*address)),
+        );
+        ports.into_iter().collect()
     }
 
     /// Returns the interface indices of the ports to which rules apply.

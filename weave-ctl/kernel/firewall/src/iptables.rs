@@ -6,6 +6,8 @@
 //! [`IptablesChains`] remembers what it has installed in each `FilterTable`, so that it can tell
 //! a repair from a first installation.
 
+mod services;
+
 use weave_netlink::{NetError, Netns};
 use weave_os::file::IfFound as _;
 use weave_types::text::Append as _;
@@ -22,7 +24,7 @@ const EXPOSE: &str = "WEAVE-EXPOSE";
 /// First of Weave Net's rules that accept forwarded packets. Weave Net omits it if it enforces
 /// Kubernetes' network policies.
 const WEAVE_NET_RULE: &str = "-A FORWARD -i weave -o weave -j ACCEPT";
-const CHAINS: [&str; 3] = [INPUT, FORWARD, EXPOSE];
+const CHAINS: [&str; 5] = [INPUT, FORWARD, EXPOSE, services::SERVICES, services::PORTS];
 /// Options that make iptables wait up to five seconds for its lock.
 const WAIT_FOR_LOCK: [&str; 2] = ["-w", "5"];
 
@@ -196,7 +198,7 @@ impl FilterTable {
             return Ok(false);
         }
 
-        let chains = self.chains(&jumps, traffic)?;
+        let chains = self.chains(&rules, traffic)?;
         let missing: String = jumps
             .iter()
             .filter(|jump| !jump.exists)
@@ -259,30 +261,31 @@ impl FilterTable {
         }
     }
 
-    /// Returns the chains of weave for the given jumps, as input for `iptables-restore`.
-    fn chains(&self, jumps: &[ChainJump], traffic: &AcceptedTraffic) -> Result<String, NetError> {
+    /// Returns the chains of weave for a table with these rules, as input for `iptables-restore`.
+    fn chains(
+        &self,
+        rules: &IptablesListing,
+        traffic: &AcceptedTraffic,
+    ) -> Result<String, NetError> {
         let weave = &traffic.bridge;
         let mut names = traffic.dns_bridges.iter().chain([weave]);
         if let Some(bad) = names.find(|name| !nft::is_safe_name(name)) {
             return Err(NetError::BadName(bad.clone()));
         }
 
+        let listeners = traffic.services.iter();
+        let listeners = listeners.filter(|listener| listener.is_ipv6() == self.ipv6);
+        let has_services = listeners.clone().next().is_some();
         let mut text = String::new();
-        for chain in jumps.iter().map(|jump| jump.to) {
-            writeln!(text, ":{chain} - [0:0]");
+        if has_services || rules.has_line(&format!("-N {}", services::SERVICES)) {
+            text = services::chains(listeners);
+        }
 
-            let services = traffic.services.iter();
-            for (address, protocol) in
-                services.filter(|(address, _)| address.is_ipv6() == self.ipv6)
-            {
-                let ip = address.ip();
-                let port = address.port();
-                text += &accept(
-                    chain,
-                    &format!(
-                        "-m conntrack --ctstate DNAT --ctproto {protocol} --ctorigdst {ip} --ctorigdstport {port}"
-                    ),
-                );
+        for chain in rules.jumps().iter().map(|jump| jump.to) {
+            writeln!(text, ":{chain} - [0:0]");
+            if has_services {
+                let services = services::SERVICES;
+                writeln!(text, "-A {chain} -m conntrack --ctstate DNAT -j {services}");
             }
 
             if chain == INPUT {

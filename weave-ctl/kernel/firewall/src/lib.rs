@@ -17,6 +17,7 @@ pub mod blocking_chains;
 pub mod clear_vxlan;
 pub mod dns_redirect;
 pub mod expose;
+mod fingerprint;
 pub mod firewalld;
 pub mod gateway;
 pub mod iptables;
@@ -43,7 +44,7 @@ use weave_netlink::link::{Link, container_bridges};
 use weave_netlink::{NetError, Netns};
 
 use crate::gateway::{GatewaySubnet, Use};
-use crate::service::rules::Frontend;
+use crate::service::rules::Listener;
 
 /// Traffic that the host's firewall must accept.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -56,8 +57,8 @@ pub struct AcceptedTraffic {
     pub dns_bridges: BTreeSet<String>,
     /// Subnets in which the bridge has an address.
     pub subnets: Vec<GatewaySubnet>,
-    /// Addresses of services, whose translated connections are accepted.
-    pub services: BTreeSet<Frontend>,
+    /// Addresses and ports of services, whose translated connections are accepted.
+    pub services: Vec<Listener>,
 }
 
 impl AcceptedTraffic {

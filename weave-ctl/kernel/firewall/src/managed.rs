@@ -2,10 +2,13 @@
 //! any time.
 //!
 //! [`NftTables`] names the tables that one script replaces. A [`ManagedTable`] runs that script and
-//! remembers how the kernel listed the result, so that it can detect a change and repair it.
+//! remembers a fingerprint of the result, so that it can detect a change and repair it. An
+//! [`IncrementalTable`] is one that can grow large, and gets only the differences.
 
 use weave_netlink::{NetError, Netns};
+use weave_types::nft_table::TableContent;
 
+use crate::fingerprint::Fingerprint;
 use crate::nft;
 
 /// Tables that one script replaces, in one transaction.
@@ -13,24 +16,12 @@ use crate::nft;
 pub struct NftTables {
     /// Family and name of each table.
     names: &'static [(&'static str, &'static str)],
-    /// Strips from a listing the parts that change with traffic, such as the elements of dynamic
-    /// sets. `nft` itself already omits the counters.
-    without_state: fn(&str) -> String,
 }
 
 impl NftTables {
     /// Describes the tables with these families and names, without touching the kernel.
     pub const fn new(names: &'static [(&'static str, &'static str)]) -> Self {
-        Self {
-            names,
-            without_state: str::to_owned,
-        }
-    }
-
-    /// Sets the function that strips state from a listing before listings are compared.
-    pub(crate) const fn compared_by(mut self, without_state: fn(&str) -> String) -> Self {
-        self.without_state = without_state;
-        self
+        Self { names }
     }
 
     /// Returns the rules in the format of `nft list`; `None` if no table exists.
@@ -42,11 +33,24 @@ impl NftTables {
         for &(family, name) in self.names {
             if !nft::lacks_table(ns, family, name).await {
                 let args = ["--stateless", "list", "table", family, name];
-                let listed = nft::run_program(ns, "nft", &args, String::new()).await?;
-                all += &(self.without_state)(&listed);
+                all += &nft::run_program(ns, "nft", &args, String::new()).await?;
             }
         }
         Ok((!all.is_empty()).then_some(all))
+    }
+
+    /// Returns the fingerprints of those tables that exist.
+    async fn fingerprints(self, ns: &Netns) -> Result<Vec<Fingerprint>, NetError> {
+        ns.try_run("read the rules of nftables", move || {
+            let mut all = Vec::new();
+            for &(family, name) in self.names {
+                if nft::has_table_here(family, name)? {
+                    all.extend(Fingerprint::read(nft::family_number(family)?, name)?);
+                }
+            }
+            Ok(all)
+        })
+        .await
     }
 
     /// Deletes the tables, whether or not they exist.
@@ -68,9 +72,9 @@ enum ManagedTableState {
     Unknown,
     /// The tables have been removed.
     Absent,
-    /// The script has run. Contains the kernel's listing from right afterwards, or `None` if
-    /// listing failed or the tables had already been flushed.
-    Installed(Option<String>),
+    /// The script has run. Contains the fingerprints from right afterwards, or none if reading
+    /// failed or the tables had already been flushed.
+    Installed(Vec<Fingerprint>),
 }
 
 /// [`NftTables`] together with the script that defines their desired content.
@@ -95,12 +99,19 @@ impl ManagedTable {
     /// Adopts the tables that an earlier daemon left, and assumes that they are correct until the
     /// next [`Self::set`]. Returns whether any exist.
     pub async fn adopt(&mut self, ns: &Netns) -> bool {
-        match self.tables.list(ns).await {
-            Ok(None) => {}
-            // Tables that cannot be listed exist all the same.
-            listed => self.state = ManagedTableState::Installed(listed.ok().flatten()),
+        match self.tables.fingerprints(ns).await {
+            Ok(found) if found.is_empty() => {}
+            // Tables that cannot be read may exist all the same.
+            found => self.record(found),
         }
         self.is_installed()
+    }
+
+    fn record(&mut self, fingerprints: Result<Vec<Fingerprint>, NetError>) {
+        self.state = ManagedTableState::Installed(fingerprints.unwrap_or_else(|error| {
+            tracing::debug!(%error, "the next check will write these tables again");
+            Vec::new()
+        }));
     }
 
     /// Runs a script that replaces the tables, or removes them for `None`. Does nothing and returns
@@ -122,8 +133,7 @@ impl ManagedTable {
         self.invalidate();
         self.script.clone_from(&script);
         if let Some(script) = script {
-            nft::run_script(ns, script).await?;
-            self.state = ManagedTableState::Installed(self.tables.list(ns).await.ok().flatten());
+            self.run(ns, script).await?;
         } else {
             self.tables.remove(ns).await?;
             self.state = ManagedTableState::Absent;
@@ -132,13 +142,21 @@ impl ManagedTable {
         Ok(true)
     }
 
+    async fn run(&mut self, ns: &Netns, script: String) -> Result<(), NetError> {
+        self.invalidate();
+        nft::run_script(ns, script).await?;
+        self.record(self.tables.fingerprints(ns).await);
+        Ok(())
+    }
+
     /// Returns whether another program may have changed installed tables. The next [`Self::set`]
     /// then writes them again.
     pub async fn was_changed(&mut self, ns: &Netns) -> bool {
-        let ManagedTableState::Installed(listed) = &self.state else {
+        let ManagedTableState::Installed(known) = &self.state else {
             return false;
         };
-        if listed.is_some() && self.tables.list(ns).await.is_ok_and(|now| now == *listed) {
+        let now = self.tables.fingerprints(ns).await;
+        if !known.is_empty() && now.is_ok_and(|now| now == *known) {
             return false;
         }
 
@@ -165,14 +183,81 @@ impl ManagedTable {
     pub fn is_installed(&self) -> bool {
         matches!(self.state, ManagedTableState::Installed(_))
     }
+}
 
-    /// Returns the rules as the kernel listed them after their installation.
+/// One table whose changes take time only for what differs.
+#[derive(Debug)]
+pub struct IncrementalTable {
+    table: ManagedTable,
+    /// Latest content, and whether it has reached the kernel.
+    content: TableContent,
+    is_written: bool,
+}
+
+impl IncrementalTable {
+    /// Starts managing the one table of `tables`, without touching the kernel yet.
     #[must_use]
-    pub fn listed(&self) -> Option<&str> {
-        match &self.state {
-            ManagedTableState::Installed(listed) => listed.as_deref(),
-            ManagedTableState::Unknown | ManagedTableState::Absent => None,
+    pub fn new(tables: NftTables) -> Self {
+        Self {
+            table: ManagedTable::new(tables),
+            content: TableContent::default(),
+            is_written: false,
         }
+    }
+
+    /// Returns the empty content that the caller fills for [`Self::set`].
+    #[must_use]
+    pub fn draft(&self) -> TableContent {
+        self.content.next_version()
+    }
+
+    /// Gives the table this content, or removes it if the content is empty. Returns false if the
+    /// table is known to be in that state already.
+    ///
+    /// # Errors
+    /// If `nft` is missing or fails. The next call tries again.
+    pub async fn set(&mut self, ns: &Netns, content: TableContent) -> Result<bool, NetError> {
+        let earlier = std::mem::replace(&mut self.content, content);
+        let was_written = std::mem::take(&mut self.is_written) && self.table.is_installed();
+        let (&[(family, name)], false) = (self.table.tables.names, self.content.is_empty()) else {
+            return self.table.set(ns, None).await;
+        };
+
+        let path = format!("{family} {name}");
+        let changes = was_written.then(|| self.content.changes_since(&earlier, &path));
+        if changes.as_ref().is_some_and(String::is_empty) {
+            self.is_written = true;
+            return Ok(false);
+        }
+
+        // Differences would leave another program's changes in place.
+        let script = match changes {
+            Some(changes) if !self.table.was_changed(ns).await => changes,
+            _ => {
+                let everything = self.content.changes_since(&TableContent::default(), &path);
+                nft::replace_table(family, name, "") + &everything
+            }
+        };
+        self.table.run(ns, script).await?;
+        self.is_written = true;
+
+        Ok(true)
+    }
+
+    /// See [`ManagedTable::adopt`].
+    pub async fn adopt(&mut self, ns: &Netns) -> bool {
+        self.table.adopt(ns).await
+    }
+
+    /// See [`ManagedTable::was_changed`].
+    pub async fn was_changed(&mut self, ns: &Netns) -> bool {
+        self.table.was_changed(ns).await
+    }
+
+    /// See [`ManagedTable::is_installed`].
+    #[must_use]
+    pub fn is_installed(&self) -> bool {
+        self.table.is_installed()
     }
 }
 
@@ -219,5 +304,64 @@ mod tests {
             .await
             .unwrap();
         assert!(table.was_changed(ns).await);
+    }
+
+    /// Returns a table that sends each of these ports to a chain of its own.
+    fn content(table: &IncrementalTable, ports: &[u16]) -> TableContent {
+        let mut content = table.draft();
+        let mut jumps = Vec::new();
+        for port in ports {
+            let chain = content.name("port", port);
+            let others = content.ranges("inet_service", [(1, 2), (*port, *port)]);
+            content.chain(&chain, format!("udp sport {} counter", others.unwrap()));
+            jumps.push((port, format!("jump {chain}")));
+        }
+
+        let name = content.name("ports", ports.first());
+        let jumps = content.map(&name, "inet_service : verdict", jumps);
+        let rules = format!("counter\nudp dport vmap {jumps}");
+        content.base_chain("output", ("filter", "output", 0), rules);
+        content
+    }
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn differences_lead_to_the_same_table_and_never_hide_damage() {
+        let nl = new_host().await;
+        let ns = nl.ns();
+        let mut table = IncrementalTable::new(TABLES);
+        let listing = async || TABLES.list(ns).await.unwrap().unwrap();
+
+        for ports in [&[10, 20][..], &[10, 30], &[30], &[40, 50]] {
+            assert!(table.set(ns, content(&table, ports)).await.unwrap());
+            assert!(!table.set(ns, content(&table, ports)).await.unwrap());
+            assert_eq!(listing().await.matches("chain port").count(), ports.len());
+        }
+
+        let up = ["link", "set", "lo", "up"];
+        nft::run_program(ns, "ip", &up, String::new())
+            .await
+            .unwrap();
+        let send = || std::net::UdpSocket::bind("127.0.0.1:0")?.send_to(b"", "127.0.0.1:40");
+        ns.try_run("send", send).await.unwrap();
+        assert!(!table.was_changed(ns).await, "counters are no damage");
+
+        let damages = ["flush map inet t MAP", "flush chain inet t output"];
+        for (damage, port) in damages.into_iter().zip([60, 70]) {
+            let map = table.draft().name("ports", Some(40));
+            nft::run_script(ns, damage.replace("MAP", &map))
+                .await
+                .unwrap();
+            table.set(ns, content(&table, &[40, port])).await.unwrap();
+
+            let listed = listing().await;
+            assert!(
+                listed.contains("40 : jump") && listed.contains("vmap"),
+                "{listed}"
+            );
+        }
+
+        assert!(table.set(ns, table.draft()).await.unwrap());
+        assert_eq!(TABLES.list(ns).await.unwrap(), None);
     }
 }

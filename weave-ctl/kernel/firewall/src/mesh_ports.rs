@@ -41,7 +41,7 @@ const EXTERNAL_ADDRESSES: [IpAddr; 2] = [
 ];
 
 /// The table `inet weave`. Its sets of refused senders are ignored when checking for changes.
-pub const TABLES: NftTables = NftTables::new(&[(FAMILY, TABLE)]).compared_by(refused::without_sets);
+pub const TABLES: NftTables = NftTables::new(&[(FAMILY, TABLE)]);
 
 /// Parameters of the rules.
 #[derive(Clone, Debug)]

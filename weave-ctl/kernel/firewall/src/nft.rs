@@ -100,18 +100,23 @@ pub async fn has_table(
     .await
 }
 
-/// Like [`has_table`], for the calling thread's namespace.
-fn has_table_here(family: &str, table: &str) -> io::Result<bool> {
-    let family = match family {
+/// Returns the kernel's number for a family of tables.
+pub(crate) fn family_number(family: &str) -> io::Result<u8> {
+    let number = match family {
         "ip" => libc::NFPROTO_IPV4,
         "ip6" => libc::NFPROTO_IPV6,
         "inet" => libc::NFPROTO_INET,
         "bridge" => libc::NFPROTO_BRIDGE,
         _ => return Err(ErrorKind::InvalidInput.into()),
     };
+    Ok(number as u8)
+}
 
+/// Like [`has_table`], for the calling thread's namespace.
+pub(crate) fn has_table_here(family: &str, table: &str) -> io::Result<bool> {
+    let family = family_number(family)?;
     let found = Socket::new(NETLINK_NETFILTER)
-        .and_then(|socket| nfnetlink::has_table(&socket, family as u8, table));
+        .and_then(|socket| nfnetlink::has_table(&socket, family, table));
     match found {
         // The kernel has no netlink interface to netfilter, or no nftables.
         Err(error)

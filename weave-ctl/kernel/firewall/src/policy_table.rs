@@ -5,18 +5,11 @@ use weave_netlink::nfnetlink::{self, kernel, nfta};
 use weave_netlink::{NetError, Netns};
 
 use crate::managed::NftTables;
-use crate::nft;
 
 const FAMILY: &str = "inet";
 const TABLE: &str = "weave-policy";
 /// The table `inet weave-policy`.
 pub const TABLES: NftTables = NftTables::new(&[(FAMILY, TABLE)]);
-
-/// Returns the script that replaces the table by one with these chains.
-#[must_use]
-pub fn script(chains: &str) -> String {
-    nft::replace_table(FAMILY, TABLE, chains)
-}
 
 /// Removes the rules of one chain, if the chain exists. This uses netlink directly, so that Docker
 /// doesn't have to wait for a run of `nft`.

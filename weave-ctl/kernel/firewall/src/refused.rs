@@ -62,8 +62,7 @@ pub(super) fn rules(bridge: &str) -> String {
     .concat()
 }
 
-/// Removes the sets from a listing of the table, so that a newly recorded sender doesn't look like
-/// a change to the rules.
+/// Removes the sets from a listing of the table, because reports show the senders separately.
 pub(super) fn without_sets(listing: &str) -> String {
     let blocks = listing.split_inclusive("\n\t}\n");
     // The first block begins with the table's own flags, which must stay.

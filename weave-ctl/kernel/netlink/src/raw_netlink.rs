@@ -43,6 +43,13 @@ pub struct KernelMessage<'a> {
 }
 
 impl KernelMessage<'_> {
+    /// Returns the `nlmsg_flags` field of the header.
+    #[must_use]
+    pub fn flags(&self) -> u16 {
+        let flags = self.whole.get(6..).and_then(<[u8]>::first_chunk);
+        flags.map_or(0, |flags| u16::from_ne_bytes(*flags))
+    }
+
     /// Returns the result of the request if this is its last reply: an acknowledgement, an error or
     /// the end of a dump.
     pub fn result(&self) -> Option<io::Result<()>> {

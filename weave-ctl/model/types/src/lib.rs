@@ -13,6 +13,7 @@ pub mod hostname;
 pub mod ipv6_range;
 pub mod name;
 pub mod network;
+pub mod nft_table;
 pub mod owner;
 pub mod path_table;
 pub mod paths;

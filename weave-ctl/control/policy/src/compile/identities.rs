@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use weave_common::policy::AddressIdentity;
 
 use super::numbering::Numbering;
+use super::{MAX_WORK, TooLarge, classes};
 use crate::Direction;
 use crate::block::AddressBlock;
 use crate::document::RulePeer;
@@ -20,9 +21,9 @@ use crate::world::{EgressExemption, RemoteEnd, World};
 /// Properties that all addresses of an identity share.
 #[derive(PartialEq, Eq, Hash)]
 pub(super) struct IdentityProperties {
-    /// Smallest block of the rules that contains the addresses.
+    /// Class of the smallest block of the rules that contains the addresses.
     block: AddressBlock,
-    /// Smallest enclosing block of the rules for each of the [`RemoteEnd::aliases`].
+    /// The same for each of the [`RemoteEnd::aliases`].
     aliases: Vec<AddressBlock>,
     /// Container without its name, and without labels that no rule asks for.
     workload: Option<Workload>,
@@ -35,6 +36,8 @@ pub(super) struct IdentityProperties {
 #[derive(Default)]
 pub(super) struct IdentityCriteria {
     blocks: BTreeSet<AddressBlock>,
+    /// First block of the class of each of `blocks`.
+    classes: BTreeMap<AddressBlock, AddressBlock>,
     /// Prefix lengths of `blocks`.
     lengths: BTreeSet<u8>,
     /// Keys of labels.
@@ -69,6 +72,12 @@ impl IdentityCriteria {
         fits
     }
 
+    /// Completes the criteria, after these rule sets have been added.
+    pub(super) fn classify<'a>(&mut self, sets: impl Iterator<Item = &'a RuleSet<'a>>) {
+        let rules = sets.flat_map(|set| &set.rules).map(|placed| placed.rule);
+        self.classes = classes::representatives(&self.blocks, rules);
+    }
+
     /// Returns whether a rule names exactly this block, which then needs a map entry even if no
     /// container has the address.
     pub(super) fn names(&self, block: AddressBlock) -> bool {
@@ -84,13 +93,12 @@ impl IdentityCriteria {
             .collect()
     }
 
-    /// Returns the smallest block of the rules that contains these addresses.
+    /// Returns the class of the smallest block of the rules that contains these addresses.
     fn enclosing_block(&self, addresses: AddressBlock) -> AddressBlock {
         self.lengths
             .range(..=addresses.len)
             .rev()
-            .map(|len| addresses.widen(*len))
-            .find(|block| self.blocks.contains(block))
+            .find_map(|len| self.classes.get(&addresses.widen(*len)).copied())
             .unwrap_or(AddressBlock::IPV6)
     }
 
@@ -171,7 +179,10 @@ impl<'a> Identities<'a> {
 
     /// Returns the identities that a rule set may treat differently from unknown addresses, each
     /// with the positions of the rules whose peers may match it.
-    pub(super) fn named_by(&mut self, set: &RuleSet<'a>) -> BTreeMap<u32, BTreeSet<usize>> {
+    pub(super) fn named_by(
+        &mut self,
+        set: &RuleSet<'a>,
+    ) -> Result<BTreeMap<u32, BTreeSet<usize>>, TooLarge> {
         let mut named: BTreeMap<u32, BTreeSet<usize>> = BTreeMap::new();
         if set.direction == Direction::Egress {
             let uses_names = set.rules.iter().any(PlacedRule::has_named_ports);
@@ -182,39 +193,44 @@ impl<'a> Identities<'a> {
             named.extend(special.map(|identity| (*identity, BTreeSet::new())));
         }
 
+        let mut work = 0;
         for (position, placed) in set.rules.iter().enumerate() {
             for peer in &placed.rule.peers {
-                for identity in self.matched_by(peer) {
+                let matched = self.matched_by(peer);
+                work += matched.len();
+                if work > MAX_WORK {
+                    return Err(TooLarge);
+                }
+
+                for identity in matched {
                     named.entry(*identity).or_default().insert(position);
                 }
             }
         }
 
-        named
+        Ok(named)
     }
 
     fn matched_by(&mut self, peer: &'a RulePeer) -> &BTreeSet<u32> {
         self.matched.entry(peer).or_insert_with(|| {
-            let matches = |identity: &u32| {
-                self.world.matches(peer, &self.representatives[identity]) != SelectorMatch::No
+            let world = self.world;
+            let matches = |remote: &RemoteEnd<'_>| world.matches(peer, remote) != SelectorMatch::No;
+            let RulePeer::Addresses { block, .. } = peer else {
+                let known = self.known.iter().copied();
+                return known
+                    .filter(|identity| matches(&self.representatives[identity]))
+                    .collect();
             };
-            match peer {
-                RulePeer::Addresses { block, .. } => {
-                    let inside = self.addresses.range(*block..=block.last());
-                    let bridges = self
-                        .world
-                        .bridges
-                        .keys()
-                        .filter_map(|bridge| self.addresses.get(&(*bridge).into()));
-                    inside
-                        .map(|(_, address)| address)
-                        .chain(bridges)
-                        .map(|address| address.identity)
-                        .filter(matches)
-                        .collect()
-                }
-                _ => self.known.iter().copied().filter(matches).collect(),
-            }
+
+            // The representative of an identity may lie in another block of the same rule.
+            let inside = self.addresses.range(*block..=block.last());
+            let inside = inside.map(|(addresses, _)| RemoteEnd::outside(*addresses));
+            let bridges = world.bridges.keys().map(|bridge| world.remote(*bridge));
+            inside
+                .chain(bridges)
+                .filter(matches)
+                .filter_map(|remote| Some(self.addresses.get(&remote.addresses)?.identity))
+                .collect()
         })
     }
 }

@@ -8,6 +8,7 @@
 
 use std::net::IpAddr;
 
+use weave_types::nft_table::TableContent;
 use weave_types::text::Append as _;
 
 use super::node_ports::NODE_PORT_RANGE;
@@ -24,53 +25,23 @@ const BEFORE_IPVS: i32 = 10;
 /// destination.
 const AFTER_IPVS: i32 = 200;
 
-/// Returns the chains for an `inet` table; none unless kube-proxy uses IPVS.
-pub(super) fn chains(world: &World, bridge: &str) -> String {
+/// Writes the chains of an `inet` table, if kube-proxy uses IPVS.
+pub(super) fn write(content: &mut TableContent, world: &World, bridge: &str) {
     if !world.has_ipvs() {
-        return String::new();
+        return;
     }
 
-    source_chains(world, bridge) + &delivery_chains(world, bridge)
-}
+    // Drop requests that arrive from outside with the address of a pod, before IPVS translates them.
+    content.chain("ipvs_source", forged_sources(world));
+    let select = select_exempt(world, "ipvs_source");
+    let rules = format!("iifname {{ \"{bridge}\", \"lo\" }} return\n{select}");
+    content.base_chain("before_ipvs", ("filter", "input", BEFORE_IPVS), rules);
 
-/// Returns the chains that drop requests which arrive from outside with the address of a pod,
-/// before IPVS translates them.
-fn source_chains(world: &World, bridge: &str) -> String {
-    let forged_sources = forged_sources(world);
-    let select_forged = select_exempt(world, "ipvs_source");
-
-    format!(
-        r#"
-        chain ipvs_source {{
-            {forged_sources}
-        }}
-        chain before_ipvs {{
-            type filter hook input priority {BEFORE_IPVS}; policy accept;
-            iifname {{ "{bridge}", "lo" }} return
-            {select_forged}
-        }}
-        "#
-    )
-}
-
-/// Returns the chains that apply the egress rules of pods to requests which IPVS delivers to this
-/// host itself.
-fn delivery_chains(world: &World, bridge: &str) -> String {
-    let host_backends = host_backends(world);
-    let select_delivered = select_exempt(world, "ipvs_delivered");
-
-    format!(
-        r#"
-        chain ipvs_delivered {{
-            {host_backends}
-        }}
-        chain after_ipvs {{
-            type filter hook input priority {AFTER_IPVS}; policy accept;
-            iifname != "{bridge}" return
-            {select_delivered}
-        }}
-        "#
-    )
+    // Apply the egress rules of pods to requests that IPVS delivers to this host itself.
+    content.chain("ipvs_delivered", host_backends(world));
+    let select = select_exempt(world, "ipvs_delivered");
+    let rules = format!("iifname != \"{bridge}\" return\n{select}");
+    content.base_chain("after_ipvs", ("filter", "input", AFTER_IPVS), rules);
 }
 
 /// Returns rules that go to `chain` for requests whose client has asked for the address of a

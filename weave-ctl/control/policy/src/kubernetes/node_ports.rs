@@ -9,13 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
+use weave_types::nft_table::TableContent;
 use weave_types::text::Append as _;
 
 use super::directory::NodePort;
 use super::ipvs;
 use crate::Direction;
 use crate::document::{PolicyAction, Rule, Tier, join};
-use crate::netfilter::family;
+use crate::netfilter::{address_type, family};
 use crate::rules::{Decision, PlacedRule, RuleSet};
 use crate::selector::SelectorMatch;
 use crate::workload::{Port, has_ports};
@@ -48,7 +49,7 @@ impl<'a> DenialEvaluator<'a> {
     }
 
     /// Returns the reason why `client` may not connect to this port of another node, if any. The
-    /// result matches the rules that [`chains`] generates.
+    /// result matches the rules that [`write`] generates.
     pub(crate) fn obstacle_at(
         &mut self,
         client: IpAddr,
@@ -197,51 +198,60 @@ fn is_in_range(port: Port) -> bool {
     has_ports(port.protocol) && NODE_PORT_RANGE.contains(&port.number)
 }
 
-/// Returns the chains of an `inet` table; `None` if no policy exists.
-#[must_use]
-pub fn chains(world: &World, bridge: &str) -> Option<String> {
-    world.policies().next()?;
+/// Writes the chains of an `inet` table, unless no policy exists.
+pub fn write(content: &mut TableContent, world: &World, bridge: &str) {
+    if world.policies().next().is_none() {
+        return;
+    }
+
     let pods: Vec<_> = world
         .ports
         .values()
         .flat_map(|port| &port.addresses)
         .copied()
         .collect();
-    Some(own_node(&pods, bridge) + &other_nodes(world, &pods) + &ipvs::chains(world, bridge))
+    own_node(content, &pods, bridge);
+    other_nodes(content, world, &pods);
+    ipvs::write(content, world, bridge);
 }
 
-/// Returns the chain that preserves the source address of connections that this node translates for
+/// Writes the chain that preserves the source address of connections that this node translates for
 /// its own pods. Masquerading is unnecessary because their replies cross this node's bridge anyway,
 /// unless a pod connects to itself.
 ///
 /// The first chain that translates wins; those of kube-proxy and portmap have the priority 100.
 /// IPVS doesn't set the status `dnat`, so its connections are recognised by the mark with which
 /// kube-proxy asks for masquerading.
-fn own_node(pods: &[IpAddr], bridge: &str) -> String {
-    let mut keep_sources = String::new();
-    for pod in pods {
-        let ip = family((*pod).into());
+fn own_node(content: &mut TableContent, pods: &[IpAddr], bridge: &str) {
+    let mut rules = format!(
+        r#"oifname != "{bridge}" return
+        ct status & dnat == 0 meta mark 0 return
+        "#
+    );
+
+    for ip in ["ip", "ip6"] {
+        let kind = address_type(ip);
+        let pods = pods.iter().filter(|pod| family((**pod).into()) == ip);
+        let to_itself = pods.clone().map(|pod| format!("{pod} . {pod}"));
+        let to_itself = content.set(
+            &format!("hairpins_{ip}"),
+            &format!("{kind} . {kind}"),
+            to_itself,
+        );
+        let pods = content.set(&format!("pods_{ip}"), kind, pods);
+
         // Clear kube-proxy's mark too, or the outer tunnel packet would be masqueraded.
         writeln!(
-            keep_sources,
-            "{ip} saddr {pod} {ip} daddr != {pod} meta mark set 0 snat {ip} to {pod}"
+            rules,
+            "{ip} saddr {pods} {ip} saddr . {ip} daddr != {to_itself} meta mark set 0 snat {ip} to {ip} saddr"
         );
     }
 
-    format!(
-        r#"
-        chain keep_source {{
-            type nat hook postrouting priority 90; policy accept;
-            oifname != "{bridge}" return
-            ct status & dnat == 0 meta mark 0 return
-            {keep_sources}
-        }}
-        "#
-    )
+    content.base_chain("keep_source", ("nat", "postrouting", 90), rules);
 }
 
-/// Returns the chains that close ports of other nodes to the pods that a `Deny` rule restricts.
-fn other_nodes(world: &World, pods: &[IpAddr]) -> String {
+/// Writes the chains that close ports of other nodes to the pods that a `Deny` rule restricts.
+fn other_nodes(content: &mut TableContent, world: &World, pods: &[IpAddr]) {
     let mut denials = DenialEvaluator::new(world);
     let mut groups = BTreeMap::<_, Vec<IpAddr>>::new();
     for &pod in pods {
@@ -251,79 +261,42 @@ fn other_nodes(world: &World, pods: &[IpAddr]) -> String {
         }
     }
 
-    let mut text = String::new();
-    let mut jumps = String::new();
-    for (number, ((ip, rules), clients)) in groups.into_iter().enumerate() {
-        let others = world
-            .nodes
-            .keys()
-            .filter(|node| family((**node).into()) == ip && !world.host.contains(*node));
-        let nodes = join(others, ", ");
-        if !nodes.is_empty() {
-            let clients = join(clients, ", ");
-            text += &pods_chain(number, &rules);
-            writeln!(
-                jumps,
-                "{ip} saddr {{ {clients} }} {ip} daddr {{ {nodes} }} goto pods{number}"
-            );
-        }
+    if groups.is_empty() {
+        return;
     }
 
-    if jumps.is_empty() {
-        return text;
+    let mut jumps = BTreeMap::<_, Vec<_>>::new();
+    for ((ip, rules), clients) in groups {
+        let name = content.name("pods", &rules);
+        content.chain(&name, rules);
+        let clients = clients.into_iter().map(|pod| (pod, format!("goto {name}")));
+        jumps.entry(ip).or_default().extend(clients);
     }
 
-    [
-        DENIED_CHAIN,
-        &text,
-        &requests_chain(&jumps),
-        &request_hook("forward"),
-        // IPVS sends the packets that it has translated as if they were the host's own.
-        &request_hook("output"),
-    ]
-    .concat()
-}
-
-/// Chain for denied requests. It resets established TCP connections, and drops everything else.
-const DENIED_CHAIN: &str = r#"
-    chain denied {
-        ct state established meta l4proto tcp reject with tcp reset
-        counter drop
+    let mut requests = String::new();
+    for (ip, jumps) in jumps {
+        let kind = address_type(ip);
+        let nodes = world.nodes.keys();
+        let others =
+            nodes.filter(|node| family((**node).into()) == ip && !world.host.contains(*node));
+        let others = content.set(&format!("nodes_{ip}"), kind, others);
+        let jumps = content.map(
+            &format!("restricted_{ip}"),
+            &format!("{kind} : verdict"),
+            jumps,
+        );
+        writeln!(requests, "{ip} daddr {others} {ip} saddr vmap {jumps}");
     }
-    "#;
+    content.chain("requests", requests);
 
-/// Returns the chain for a group of pods to which the same ports of other nodes are closed.
-fn pods_chain(number: usize, rules: &str) -> String {
-    format!(
-        r#"
-        chain pods{number} {{
-            {rules}
-        }}
-        "#
-    )
-}
+    let denied = "ct state established meta l4proto tcp reject with tcp reset\ncounter drop";
+    content.chain("denied", denied);
 
-/// Returns the chain that passes a restricted pod's requests for other nodes to its group's chain.
-fn requests_chain(select_group: &str) -> String {
-    format!(
-        r#"
-        chain requests {{
-            {select_group}
-        }}
-        "#
-    )
-}
-
-/// Returns a hook chain that passes requests to the chain `requests`. Replies are not checked,
-/// because those to masqueraded clients can go to any port of a node.
-fn request_hook(hook: &str) -> String {
-    format!(
-        r#"
-        chain {hook} {{
-            type filter hook {hook} priority 10; policy accept;
-            ct direction original goto requests
-            tcp flags & (syn | ack) == syn goto requests
-        }}
-        "#
-    )
+    // Replies are not checked, because those to masqueraded clients can go to any port of a node.
+    // IPVS sends the packets that it has translated as if they were the host's own.
+    let select =
+        "ct direction original goto requests\ntcp flags & (syn | ack) == syn goto requests";
+    for hook in ["forward", "output"] {
+        content.base_chain(hook, ("filter", hook, 10), select);
+    }
 }

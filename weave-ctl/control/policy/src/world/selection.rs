@@ -124,9 +124,7 @@ impl World {
             }
             RulePeer::Nodes(selector) => remote.node.is_some_and(|labels| selector.matches(labels)),
             RulePeer::Addresses { block, except } => {
-                let is_excepted = |addresses: AddressBlock| {
-                    except.iter().any(|except| except.contains(addresses))
-                };
+                let is_excepted = |addresses: AddressBlock| addresses.is_in_any(except);
                 let is_inside =
                     |addresses: AddressBlock| block.contains(addresses) && !is_excepted(addresses);
                 let mut aliases = remote

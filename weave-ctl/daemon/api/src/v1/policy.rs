@@ -164,6 +164,12 @@ fn parse(files: &[PolicyFile]) -> Result<BTreeMap<DocumentId, Document>, Error> 
     let mut all = BTreeMap::new();
     for PolicyFile { name, text } in files {
         let documents = block_in_place(|| yaml::parse(name, text)).map_err(rejected)?;
+        block_in_place(|| {
+            documents
+                .iter()
+                .try_for_each(weave_policy::compile::check_size)
+        })
+        .map_err(rejected)?;
         if documents.is_empty() {
             return Err(rejected(format!("{name} contains no document")));
         }

@@ -1,14 +1,13 @@
 //! Firewall rules that let container traffic pass the host's firewall. Updated when interfaces or
 //! exposed addresses change, and when another program has changed the firewall.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::sync::Mutex;
 use weave_firewall::dns_redirect::DnsRedirect;
 use weave_firewall::gateway::GatewaySubnet;
 use weave_firewall::iptables::{self, Backends, IptablesChains};
-use weave_firewall::service::rules::Frontend;
+use weave_firewall::service::rules::Listener;
 use weave_firewall::{AcceptedTraffic, blocking_chains, firewalld};
 use weave_netlink::link::Link;
 use weave_netlink::{NetError, Netlink};
@@ -100,7 +99,7 @@ impl TrafficRules {
     }
 
     /// Admits the connections of these services.
-    pub async fn admit_services(&self, services: BTreeSet<Frontend>) {
+    pub async fn admit_services(&self, services: Vec<Listener>) {
         let mut state = self.state.lock().await;
         if state.traffic.services != services {
             state.traffic.services = services;

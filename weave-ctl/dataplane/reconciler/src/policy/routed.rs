@@ -1,8 +1,10 @@
 //! Rules of network policy in nftables, for the connections that a host routes, translates or
 //! proxies.
 
+use std::net::IpAddr;
+
 use tokio::task::block_in_place;
-use weave_firewall::managed::ManagedTable;
+use weave_firewall::managed::IncrementalTable;
 use weave_firewall::policy_table;
 use weave_host_net::named_bridge;
 use weave_netlink::{NetError, Netns};
@@ -14,14 +16,17 @@ use weave_policy::{netfilter, published, sandbox};
 /// The nftables table with the policy rules.
 pub(super) struct RoutedRules {
     is_kubernetes: bool,
-    table: ManagedTable,
+    table: IncrementalTable,
+    /// Containers of any host whose rules did not fit into the table.
+    pub(super) closed: Vec<IpAddr>,
 }
 
 impl Default for RoutedRules {
     fn default() -> Self {
         Self {
             is_kubernetes: false,
-            table: ManagedTable::new(policy_table::TABLES),
+            table: IncrementalTable::new(policy_table::TABLES),
+            closed: Vec::new(),
         }
     }
 }
@@ -43,32 +48,32 @@ impl RoutedRules {
         bridge: &str,
         is_router: bool,
     ) -> Result<(), NetError> {
-        let write = if self.is_kubernetes {
-            node_ports::chains
-        } else {
-            netfilter::chains
-        };
         let checked = CheckedInterfaces {
             bridge,
             gateway_group: named_bridge::GROUP,
         };
 
-        let parts = block_in_place(|| {
-            [
-                is_router.then(|| write(world, bridge)).flatten(),
-                published::chains(world, checked),
-                published::chain_for_other_hosts(world),
-                sandbox::chain(world),
-                sandbox::rate_chain(world),
-            ]
+        let mut content = self.table.draft();
+        let mut closed = Vec::new();
+        block_in_place(|| {
+            if is_router && self.is_kubernetes {
+                node_ports::write(&mut content, world, bridge);
+            } else if is_router {
+                closed = netfilter::write(&mut content, world, bridge);
+            }
+            published::write(&mut content, world, checked);
+            sandbox::write(&mut content, world);
         });
-        let chains = parts
-            .into_iter()
-            .flatten()
-            .reduce(|first, second| first + &second);
 
-        let script = chains.as_deref().map(policy_table::script);
-        self.table.set(ns, script).await.map(drop)
+        if let Some(example) = closed.first().filter(|_| closed != self.closed) {
+            tracing::warn!(
+                %example, count = closed.len(),
+                "this host denies the routed connections of some containers, because their policies have too many rules"
+            );
+        }
+        self.closed = closed;
+
+        self.table.set(ns, content).await.map(drop)
     }
 
     /// Returns whether another program may have changed the table. The next [`Self::apply`] repairs

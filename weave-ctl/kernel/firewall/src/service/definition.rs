@@ -58,7 +58,7 @@ impl ServiceDirection {
 }
 
 /// Transport protocol, with its number in the IP header.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Protocol {
     /// TCP.
     Tcp = 6,
@@ -80,7 +80,7 @@ impl fmt::Display for Protocol {
 }
 
 /// Addresses of this host at which a service accepts clients.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum ListenScope {
     /// Addresses of the weave bridge; written as a port alone.
     Bridge,
@@ -93,7 +93,7 @@ pub enum ListenScope {
 }
 
 /// Listening side of a service, which also identifies it: `[PLACE:]PORT[/PROTOCOL]`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ListenSpec {
     /// Addresses at which the port is open.
     pub place: ListenScope,
