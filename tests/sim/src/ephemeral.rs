@@ -53,23 +53,28 @@ impl World<Daemon> {
         full_mesh_limit: usize,
     ) -> Self {
         let mut world = Self::with_members(seed, PERMANENT, ephemeral, full_mesh_limit);
+        world.invite(100, Some(ABSENCE));
+        world
+    }
 
+    /// Has the admin issue its token. Hosts that join with it are ephemeral if `absence` is set.
+    pub(crate) fn invite(&mut self, uses: u32, absence: Option<u32>) {
         let invite = TrustRequest::Invite {
             projects: Vec::new(),
             networks: Vec::new(),
             id: TOKEN,
-            uses: 100,
+            uses,
             seconds: u32::MAX,
             is_admin: false,
-            absence: Some(ABSENCE),
+            absence,
         };
-        world.send_request(
-            0,
-            ClientRequest::Trust(serde_json::to_string(&invite).unwrap()),
-        );
-        world.run(1);
+        self.ask_admin(&invite);
+        self.run(1);
+    }
 
-        world
+    pub(crate) fn ask_admin(&mut self, request: &TrustRequest) {
+        let request = serde_json::to_string(request).unwrap();
+        self.send_request(0, ClientRequest::Trust(request));
     }
 
     /// Launches the permanent hosts of a cluster with host keys, each with a container. The first
@@ -123,15 +128,26 @@ impl World<Daemon> {
 
     /// Has the admin admit a host with the token, and launches that host.
     pub fn join_ephemeral(&mut self, node: usize) {
-        self.apply(0, (key(node).public(), TOKEN, applicant(node)));
-        let roster = |world: &Self| world.nodes[0].saved_credentials().unwrap().roster.clone();
-        self.wait_briefly("an admission", |world| {
-            roster(world).member(key(node).public()).map(drop)
-        });
+        self.join_together(node..node + 1);
+    }
 
-        let credentials = Credentials::new(key(node), roster(self));
-        self.nodes[node].set_credentials(credentials);
-        self.launch(node, &[0]);
+    /// Has the admin admit several hosts with the token at once, and launches them.
+    pub(crate) fn join_together(&mut self, nodes: std::ops::Range<usize>) {
+        for node in nodes.clone() {
+            self.apply(0, (key(node).public(), TOKEN, applicant(node)));
+        }
+
+        for node in nodes {
+            let roster = self.wait_briefly("an admission", |world| {
+                let roster = world.nodes[0].saved_credentials()?.roster.clone();
+                roster
+                    .member(key(node).public())
+                    .is_some()
+                    .then_some(roster)
+            });
+            self.nodes[node].set_credentials(Credentials::new(key(node), roster));
+            self.launch(node, &[0]);
+        }
     }
 
     /// Attaches a container, and returns its address.

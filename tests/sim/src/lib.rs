@@ -66,7 +66,7 @@ pub use ledger::{ClientRequest, Ledger};
 pub use link::Faults;
 pub use nat::{Nat, Router};
 pub use options::{Options, Scenario};
-pub use scale::{Scale, ScaleFigures};
+pub use scale::{Authentication, Recovery, Scale, ScaleFigures};
 pub use scenarios::run;
 pub use soak::soak;
 pub use statistics::{PhaseStatistics, RunStatistics};

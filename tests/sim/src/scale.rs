@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use rand::seq::SliceRandom;
 use weave_ipam::mode::InitMode;
 use weave_mesh::reconcile::Reconcile;
+use weave_node::TrustRequest;
 
+use super::ephemeral::key;
 use super::statistics::resident_memory;
 use super::{ClientRequest, Daemon, LaunchOptions, Process, Settings, World, name};
 
@@ -28,6 +30,32 @@ const MESSAGE_OVERHEAD: u64 = 2 * 52 + 4 + 16;
 /// checksums.
 const WITNESSES: usize = 5;
 
+/// How the hosts of a cluster authenticate each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Authentication {
+    /// Not at all, and they don't encrypt.
+    None,
+    /// By a password.
+    Password,
+    /// By host keys. The creator is the only admin.
+    HostKeys,
+}
+
+/// Time until all hosts agree again after an event, and what each has sent meanwhile.
+#[derive(Debug, Clone, Copy)]
+pub struct Recovery {
+    /// Simulated time.
+    pub time: Duration,
+    /// Average IP traffic of a running host, in bytes.
+    pub bytes: u64,
+}
+
+impl fmt::Display for Recovery {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} s, {} kB", self.time.as_secs(), self.bytes / 1000)
+    }
+}
+
 /// Cluster to measure.
 #[derive(Debug, Clone)]
 pub struct Scale {
@@ -37,8 +65,8 @@ pub struct Scale {
     pub hosts: usize,
     /// Number of containers of all hosts together, each with an address, a name and labels.
     pub containers: usize,
-    /// Whether the hosts have a password.
-    pub is_encrypted: bool,
+    /// How the hosts authenticate each other.
+    pub authentication: Authentication,
     /// `--full-mesh-limit` of all hosts.
     pub full_mesh_limit: usize,
     /// Duration of the partition, in seconds.
@@ -62,36 +90,48 @@ pub struct ScaleFigures {
     pub idle_bytes: u64,
     /// Time until all hosts answer for a new name.
     pub new_name: Duration,
-    /// Time from the death of a third of the hosts' daemons, the creator among them, until the
-    /// others agree.
-    pub after_deaths: Duration,
-    /// Time from the end of a partition between two halves of the survivors until they agree.
-    pub after_partition: Duration,
+    /// Resident memory of the simulator for each host of the idle cluster, in bytes.
+    pub memory: u64,
+    /// From the launch of the first host. All are launched within twenty seconds.
+    pub joining: Recovery,
+    /// From the revocation of a host; `None` without host keys.
+    pub revocation: Option<Recovery>,
+    /// From the restart of all daemons at once.
+    pub restart: Recovery,
+    /// From the end of a partition between two halves of the cluster.
+    pub partition: Recovery,
+    /// From the death of a third of the hosts' daemons, the creator among them.
+    pub deaths: Recovery,
 }
 
 impl ScaleFigures {
-    /// Heading of the table whose lines [`fmt::Display`] writes.
-    pub const HEADING: &str = "hosts  containers  neighbours (most)  idle B/s a host  new name s  third dead s  partition s";
+    /// Heading of the Markdown table whose lines [`fmt::Display`] writes.
+    pub const HEADING: &str = "| hosts | containers | neighbours (most) | memory, MB | idle, B/s | new name, s | joining | revocation | restart of all | partition | a third dead |\n\
+        |---|---|---|---|---|---|---|---|---|---|---|";
 }
 
 impl fmt::Display for ScaleFigures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let neighbours = format!("{:.1} ({})", self.neighbours, self.most_neighbours);
-        write!(
-            f,
-            "{:>5}  {:>10}  {neighbours:>17}  {:>15}  {:>10.2}  {:>12}  {:>11}",
-            self.hosts,
-            self.containers,
-            self.idle_bytes,
-            self.new_name.as_secs_f64(),
-            self.after_deaths.as_secs(),
-            self.after_partition.as_secs()
-        )
+        let cells = [
+            self.hosts.to_string(),
+            self.containers.to_string(),
+            format!("{:.1} ({})", self.neighbours, self.most_neighbours),
+            format!("{:.1}", self.memory as f64 / 1e6),
+            self.idle_bytes.to_string(),
+            format!("{:.2}", self.new_name.as_secs_f64()),
+            self.joining.to_string(),
+            self.revocation
+                .map_or_else(String::new, |one| one.to_string()),
+            self.restart.to_string(),
+            self.partition.to_string(),
+            self.deaths.to_string(),
+        ];
+        write!(f, "| {} |", cells.join(" | "))
     }
 }
 
 impl Scale {
-    /// Returns hosts that have not been launched.
+    /// Returns hosts without keys that have not been launched.
     #[must_use]
     pub fn world(&self) -> World<Daemon> {
         let settings = Settings {
@@ -104,7 +144,7 @@ impl Scale {
         let mut world = World::with_daemons(settings, |_| LaunchOptions {
             range: "10.32.0.0/12".parse().unwrap(),
             init: InitMode::Seed(vec![name(CREATOR)]),
-            has_password: self.is_encrypted,
+            has_password: self.authentication == Authentication::Password,
             has_fast_path: true,
         });
         world.full_mesh_limit = self.full_mesh_limit;
@@ -126,13 +166,15 @@ impl Scale {
             }
         };
 
-        let world = &mut self.world();
-        for node in 0..self.hosts {
-            world.launch(node, (node != CREATOR).then_some(CREATOR).as_slice());
-            world.run_for(LAUNCH_TIME / self.hosts as u32);
-        }
-        world.run_until("a cluster", LIMIT, World::knows_all_hosts);
-        log(world, "all hosts have joined");
+        let memory_before = resident_memory();
+        let has_keys = self.authentication == Authentication::HostKeys;
+        let world = &mut if has_keys {
+            World::with_members(self.seed, 1, self.hosts - 1, self.full_mesh_limit)
+        } else {
+            self.world()
+        };
+        let joining = world.recover("joining", |world| self.launch_all(world));
+        log(world, &format!("all hosts have joined: {joining}"));
 
         self.start_containers(world);
         log(world, "all containers run");
@@ -147,43 +189,24 @@ impl Scale {
         let counts: Vec<_> = (0..self.hosts)
             .map(|node| world.neighbours(node).len())
             .collect();
+        let memory = resident_memory().saturating_sub(memory_before) / self.hosts as u64;
         log(world, &format!("an idle host sends {idle_bytes} B/s"));
 
         let new_name = world.spread_name(self.hosts - 1, "news");
         log(world, &format!("a new name has spread in {new_name:.2?}"));
 
-        let mut others: Vec<_> = (1..self.hosts).collect();
-        others.shuffle(&mut world.rng);
-        for node in std::iter::once(CREATOR).chain(others).take(self.hosts / 3) {
-            world.crash(node);
-            world.ledger.names.retain(|_, (owner, _)| *owner != node);
-        }
-        let after_deaths = world.run_until("agreement after deaths", LIMIT, World::agrees);
-        log(
-            world,
-            &format!("the survivors agree after {after_deaths:?}"),
-        );
+        let revocation = has_keys.then(|| world.recover("a revocation", |world| world.revoke(1)));
+        log(world, &format!("after a revocation: {revocation:?}"));
 
-        world.partition(|node| node % 2);
-        world.run(self.partition);
+        let restart = world.recover("a restart", World::restart_all);
+        log(world, &format!("after a restart of all: {restart}"));
 
-        // Each side has news for the other.
-        for side in 0..2 {
-            let node = world
-                .running_nodes()
-                .into_iter()
-                .find(|node| node % 2 == side);
-            world.add_name(node.unwrap(), &format!("side{side}"));
-        }
-        world.run(2);
+        world.partition_with_news(self.partition);
+        let partition = world.recover("a partition", |world| world.partition(|_| 0));
+        log(world, &format!("after a partition: {partition}"));
 
-        log(world, "the partition ends");
-        world.partition(|_| 0);
-        let after_partition = world.run_until("agreement after a partition", LIMIT, World::agrees);
-        log(
-            world,
-            &format!("both sides agree after {after_partition:?}"),
-        );
+        let deaths = world.recover("deaths", World::lose_a_third);
+        log(world, &format!("after the deaths: {deaths}"));
 
         ScaleFigures {
             hosts: self.hosts,
@@ -192,8 +215,33 @@ impl Scale {
             most_neighbours: counts.into_iter().max().unwrap_or_default(),
             idle_bytes,
             new_name,
-            after_deaths,
-            after_partition,
+            memory,
+            joining,
+            revocation,
+            restart,
+            partition,
+            deaths,
+        }
+    }
+
+    fn launch_all(&self, world: &mut World<Daemon>) {
+        if self.authentication != Authentication::HostKeys {
+            for node in 0..self.hosts {
+                world.launch(node, (node != CREATOR).then_some(CREATOR).as_slice());
+                world.run_for(LAUNCH_TIME / self.hosts as u32);
+            }
+            return;
+        }
+
+        world.invite(self.hosts as u32, None);
+        let start = world.now;
+        let group = self.hosts.div_ceil(50);
+        for first in (1..self.hosts).step_by(group) {
+            let end = self.hosts.min(first + group);
+            world.join_together(first..end);
+
+            let due = start + LAUNCH_TIME * end as u32 / self.hosts as u32;
+            world.run_for(due.saturating_sub(world.now));
         }
     }
 
@@ -226,6 +274,73 @@ impl World<Daemon> {
     pub fn neighbours(&self, node: usize) -> Vec<usize> {
         let links = self.nodes[node].mesh().own().unwrap().connections.iter();
         links.map(|link| crate::node_of(link.name)).collect()
+    }
+
+    /// Brings an event about, and runs until all hosts agree.
+    fn recover(&mut self, what: &str, event: impl FnOnce(&mut Self)) -> Recovery {
+        let (start, before) = (self.now, self.sent_bytes());
+        event(self);
+        self.run_until(&format!("agreement after {what}"), LIMIT, Self::agrees);
+
+        Recovery {
+            time: self.now - start,
+            bytes: self.sent_bytes().saturating_sub(before) / self.running_nodes().len() as u64,
+        }
+    }
+
+    /// Revokes a host, and stops it once all others have saved that.
+    fn revoke(&mut self, node: usize) {
+        self.ask_admin(&TrustRequest::Revoke {
+            host: format!("host{node}"),
+            recovery: None,
+        });
+        self.run_until("the revocation", LIMIT, |world| {
+            let admits = |other: &usize| {
+                let saved = world.nodes[*other].saved_credentials().unwrap();
+                *other != node && saved.roster.member(key(node).public()).is_some()
+            };
+            let unaware = world.running_nodes().into_iter().find(admits);
+            unaware.map_or(Ok(()), |other| Err(format!("peer {other} admits it")))
+        });
+
+        self.crash(node);
+        self.erase(node);
+    }
+
+    fn restart_all(&mut self) {
+        let nodes = self.running_nodes();
+        nodes.iter().for_each(|node| self.kill(*node));
+        self.run(1);
+
+        for node in nodes {
+            self.launch(node, &[]);
+        }
+        self.run(1);
+    }
+
+    /// Splits the cluster for some seconds, and gives each side news for the other.
+    fn partition_with_news(&mut self, seconds: u64) {
+        self.partition(|node| node % 2);
+        self.run(seconds);
+
+        for side in 0..2 {
+            let node = self
+                .running_nodes()
+                .into_iter()
+                .find(|node| node % 2 == side);
+            self.add_name(node.unwrap(), &format!("side{side}"));
+        }
+        self.run(2);
+    }
+
+    fn lose_a_third(&mut self) {
+        let mut nodes = self.running_nodes();
+        nodes[CREATOR + 1..].shuffle(&mut self.rng);
+
+        for &node in &nodes[..nodes.len() / 3] {
+            self.crash(node);
+            self.ledger.names.retain(|_, (owner, _)| *owner != node);
+        }
     }
 
     fn add_name(&mut self, node: usize, name: &str) {

@@ -10,7 +10,7 @@ fn scale(seed: u64, hosts: usize) -> Scale {
         seed,
         hosts,
         containers: hosts,
-        is_encrypted: false,
+        authentication: weave_sim::Authentication::None,
         full_mesh_limit: LIMIT,
         partition: 300,
         verbose: false,
@@ -73,8 +73,28 @@ fn the_costs_of_a_host_do_not_grow_with_the_cluster() {
     );
     assert!(large.most_neighbours <= MAX_NEIGHBOURS + 1, "{large:?}");
     assert!(large.new_name.as_secs() < 2, "{large:?}");
-    assert!(large.after_deaths.as_secs() <= 30, "{large:?}");
-    assert!(large.after_partition.as_secs() <= 30, "{large:?}");
+    for recovery in [large.restart, large.partition, large.deaths] {
+        assert!(recovery.time.as_secs() <= 30, "{large:?}");
+    }
+}
+
+#[test]
+fn a_partial_mesh_with_host_keys_recovers_within_a_minute() {
+    let figures = Scale {
+        authentication: weave_sim::Authentication::HostKeys,
+        ..scale(1, 24)
+    }
+    .measure();
+
+    let recoveries = [
+        figures.joining,
+        figures.restart,
+        figures.partition,
+        figures.deaths,
+    ];
+    for recovery in recoveries.into_iter().chain(figures.revocation) {
+        assert!(recovery.time.as_secs() < 60, "{figures:?}");
+    }
 }
 
 #[test]

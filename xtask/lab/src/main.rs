@@ -133,6 +133,9 @@ enum BenchCommand {
     Dns(bench::dns::Arguments),
     /// Measure the accuracy of bandwidth limits, and the time until a moved address is reached
     Services(bench::services::Arguments),
+    /// Time commands, API routes and starts of containers, in a small cluster and in one with ten
+    /// times the containers, networks, names, exports and rules
+    Wide(bench::wide::Arguments),
 }
 
 fn main() -> ExitCode {
@@ -166,6 +169,7 @@ fn main() -> ExitCode {
             BenchCommand::Nat(arguments) => bench::nat::run(&arguments),
             BenchCommand::Dns(arguments) => bench::dns::run(&arguments),
             BenchCommand::Services(arguments) => bench::services::run(&arguments),
+            BenchCommand::Wide(arguments) => bench::wide::run(&arguments),
             BenchCommand::Proxy(arguments) => bench::proxy::run(&arguments),
             BenchCommand::Docker(arguments) => bench::docker::run(&arguments),
             BenchCommand::Deploy(arguments) => bench::deploy::run(&arguments),

@@ -35,6 +35,8 @@ pub struct MeasuredPath {
 pub struct PathSample {
     /// Throughput with one stream, in Gb/s.
     pub tcp1: f64,
+    /// Throughput of one stream with CUBIC and without copies (`iperf3 -Z`), in Gb/s.
+    pub tcp_zero_copy: f64,
     /// Throughput with four streams, in Gb/s.
     pub tcp4: f64,
     /// Median round-trip time, in microseconds.
@@ -111,10 +113,11 @@ impl MeasuredPath {
     /// Runs all measurements once.
     pub fn sample(&self, times: MeasurementTimes) -> Result<PathSample> {
         let before = busy_milliseconds()?;
-        let (tcp1, gigabits) = self.iperf3(1, times)?;
+        let (tcp1, gigabits) = self.iperf3(&["-C", "bbr"], times)?;
         let cpu = (busy_milliseconds()? - before) / gigabits;
 
-        let (tcp4, _) = self.iperf3(4, times)?;
+        let (tcp_zero_copy, _) = self.iperf3(&["-C", "cubic", "-Z"], times)?;
+        let (tcp4, _) = self.iperf3(&["-C", "bbr", "-P", "4"], times)?;
         let RoundTrip {
             p50,
             p99,
@@ -124,6 +127,7 @@ impl MeasuredPath {
 
         Ok(PathSample {
             tcp1,
+            tcp_zero_copy,
             tcp4,
             p50,
             p99,
@@ -141,15 +145,9 @@ impl MeasuredPath {
     }
 
     /// Returns the received Gb/s and the total number of gigabits.
-    pub fn iperf3(&self, streams: u32, times: MeasurementTimes) -> Result<(f64, f64)> {
-        let (address, streams, seconds) = (
-            self.address.to_string(),
-            streams.to_string(),
-            times.tcp.to_string(),
-        );
-        let args = [
-            "iperf3", "-J", "-c", &address, "-P", &streams, "-t", &seconds,
-        ];
+    pub fn iperf3(&self, options: &[&str], times: MeasurementTimes) -> Result<(f64, f64)> {
+        let (address, seconds) = (self.address.to_string(), times.tcp.to_string());
+        let args = [&["iperf3", "-J", "-c", &address, "-t", &seconds], options].concat();
         let report: Value = serde_json::from_str(&self.run(&args)?)?;
 
         let sum = &report["end"]["sum_received"];

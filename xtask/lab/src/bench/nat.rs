@@ -198,7 +198,7 @@ fn measure(
 
     let path = if is_direct { "direct" } else { "relayed" };
     let (rate, _) = MeasuredPath::new("nat", from, to, address)?.iperf3(
-        1,
+        &[],
         MeasurementTimes {
             tcp: 2,
             ..MeasurementTimes::PUBLISHED

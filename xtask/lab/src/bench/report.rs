@@ -20,10 +20,15 @@ struct Metric {
     scale: f64,
 }
 
-const METRICS: [Metric; 7] = [
+const METRICS: [Metric; 8] = [
     Metric {
         name: "TCP 1 stream, Gb/s",
         extract: |s| s.tcp1,
+        scale: 1.0,
+    },
+    Metric {
+        name: "CUBIC with -Z, Gb/s",
+        extract: |s| s.tcp_zero_copy,
         scale: 1.0,
     },
     Metric {
@@ -165,6 +170,7 @@ mod tests {
     fn series(path: &'static str, tcp1: &[f64]) -> PathSeries {
         let sample = |tcp1: &f64| PathSample {
             tcp1: *tcp1,
+            tcp_zero_copy: 50.0,
             tcp4: 40.0,
             p50: 5.0,
             p99: 9.0,

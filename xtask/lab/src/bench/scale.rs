@@ -2,7 +2,7 @@
 //! host.
 
 use anyhow::{Result, ensure};
-use weave_sim::{Scale, ScaleFigures};
+use weave_sim::{Authentication, Scale, ScaleFigures};
 
 /// Options of `cargo xtask bench scale`.
 #[derive(clap::Args)]
@@ -17,8 +17,11 @@ pub struct Arguments {
     /// cluster
     #[arg(long, default_value_t = 1)]
     containers: usize,
-    /// Simulate clusters without a password
+    /// Simulate clusters with a password instead of host keys
     #[arg(long)]
+    password: bool,
+    /// Simulate clusters with neither
+    #[arg(long, conflicts_with = "password")]
     unencrypted: bool,
     /// Largest cluster that is a full mesh
     #[arg(long, default_value_t = 32)]
@@ -45,13 +48,21 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         "--hosts takes sizes from 4 to 3000"
     );
 
+    let authentication = match arguments {
+        Arguments { password: true, .. } => Authentication::Password,
+        Arguments {
+            unencrypted: true, ..
+        } => Authentication::None,
+        _ => Authentication::HostKeys,
+    };
+
     println!("{}", ScaleFigures::HEADING);
     for &hosts in &arguments.hosts {
         let scale = Scale {
             seed: arguments.seed,
             hosts,
             containers: hosts * arguments.containers,
-            is_encrypted: !arguments.unencrypted,
+            authentication,
             full_mesh_limit: arguments.full_mesh_limit,
             partition: arguments.partition,
             verbose: arguments.verbose,

@@ -6,7 +6,7 @@
 //! other, and only ratios within a round are compared.
 
 mod figure;
-mod network;
+pub(super) mod network;
 mod table;
 
 use anyhow::{Context, Result};

@@ -151,7 +151,7 @@ fn start_engine(host: &Host, outside: IpAddr) -> Result<Engine<'_>> {
 }
 
 /// Forms a cluster of two engines, and creates the network.
-fn connect(kind: BenchNetworkKind, first: &Engine<'_>, second: &Engine<'_>) -> Result<()> {
+pub fn connect(kind: BenchNetworkKind, first: &Engine<'_>, second: &Engine<'_>) -> Result<()> {
     let address = first.host().address().to_string();
     let (create, creators) = match kind {
         BenchNetworkKind::Bridge => ("docker network create", vec![first, second]),
