@@ -81,6 +81,8 @@ pub(super) struct InstalledServices {
     ranges: Vec<IpNetwork>,
     /// Interfaces as of the latest [`InstalledServices::read_host`].
     links: Vec<Link>,
+    /// Addresses of this host's containers, each with the position of its port in `links`.
+    ports: BTreeMap<IpAddr, usize>,
     /// Relays by service, protocol, and whether they serve IPv6.
     relays: HashMap<(ListenSpec, Protocol, bool), Relay>,
     /// Cached results of [`reply_route::ensure`], keyed by interface index, target and protocol.
@@ -104,6 +106,7 @@ impl InstalledServices {
             bridge: host.config().options.weave_bridge.clone(),
             ranges: ipv6::complete(host.config().ipv6, &range),
             links: Vec::new(),
+            ports: BTreeMap::new(),
             relays: HashMap::new(),
             reply_routes: BTreeMap::new(),
             paths: BTreeMap::new(),
@@ -140,6 +143,15 @@ impl InstalledServices {
         }
 
         self.links = self.nl.links().await?;
+        self.ports.clear();
+        for (position, link) in self.links.iter().enumerate().rev() {
+            let addresses = link
+                .identity()
+                .into_iter()
+                .flat_map(|identity| identity.addrs);
+            self.ports.extend(addresses.map(|ip| (ip, position)));
+        }
+
         let mut addresses = underlay::addresses(&self.nl).await?;
         // Leave out addresses on internal networks. A service listening there would let their
         // containers reach the outside.
@@ -243,18 +255,17 @@ impl InstalledServices {
             .links
             .iter()
             .any(|link| link.is_gateway() && link.index == path.oif);
-        let mut identities = self.links.iter().filter_map(Link::identity);
 
-        path.device == self.bridge || (is_gateway && identities.any(|port| port.has(target)))
+        path.device == self.bridge || (is_gateway && self.ports.contains_key(&target))
     }
 
     /// Routes the replies of a container on this host through the bridge. Returns the protocols for
     /// which that worked.
     async fn route_replies(&mut self, service: &Service, target: SocketAddr) -> Vec<Protocol> {
         let port = self
-            .links
-            .iter()
-            .find(|link| has_address(link, target.ip()));
+            .ports
+            .get(&target.ip())
+            .map(|position| &self.links[*position]);
         let mut routed = Vec::new();
 
         // These connections are masqueraded, so they need no reply route. On an internal network
@@ -317,7 +328,11 @@ impl InstalledServices {
         }
 
         let ns = self.nl.ns();
-        let had_rules = self.table.is_installed() || !self.forwards.0.is_empty();
+        if self.table.is_installed() && !forwards.is_empty() && self.forwards.all == forwards {
+            return Ok(());
+        }
+
+        let had_rules = self.table.is_installed() || !self.forwards.all.is_empty();
         let mut content = self.table.draft();
         if !plans.is_empty() {
             rules::write(&mut content, &forwards);
@@ -325,7 +340,7 @@ impl InstalledServices {
             reply_route::clear_services(&self.nl).await?;
         }
         let is_written = self.table.set(ns, content).await?;
-        if !is_written || (self.forwards.0.is_empty() && forwards.is_empty()) {
+        if !is_written || (self.forwards.all.is_empty() && forwards.is_empty()) {
             return Ok(());
         }
 
@@ -394,31 +409,37 @@ impl InstalledServices {
     }
 }
 
-/// Forwards by their port and protocol.
+/// Forwards that can be looked up by a frontend.
 #[derive(Default)]
-struct ForwardIndex(BTreeMap<(u16, Protocol), Vec<PortForward>>);
+struct ForwardIndex {
+    all: Vec<PortForward>,
+    /// Positions in `all`, by port.
+    by_port: BTreeMap<u16, Vec<usize>>,
+}
 
 impl ForwardIndex {
-    fn new(forwards: Vec<PortForward>) -> Self {
-        let mut index = Self::default();
-        for forward in forwards {
-            let key = (forward.listener.port, forward.listener.protocol);
-            index.0.entry(key).or_default().push(forward);
+    fn new(all: Vec<PortForward>) -> Self {
+        let mut by_port = BTreeMap::<_, Vec<_>>::new();
+        for (position, forward) in all.iter().enumerate() {
+            by_port
+                .entry(forward.listener.port)
+                .or_default()
+                .push(position);
         }
 
-        index
+        Self { all, by_port }
     }
 
     fn at(&self, (address, protocol): Frontend) -> Option<&PortForward> {
-        let mut candidates = self.0.get(&(address.port(), protocol))?.iter();
-        candidates.find(|forward| forward.listener.addresses.contains(&address.ip()))
-    }
-}
+        let positions = self.by_port.get(&address.port())?.iter();
 
-/// Returns whether a port of the bridge leads to the container with this address.
-fn has_address(link: &Link, ip: IpAddr) -> bool {
-    link.identity()
-        .is_some_and(|identity| identity.addrs.contains(&ip))
+        positions
+            .map(|position| &self.all[*position])
+            .find(|forward| {
+                forward.listener.protocol == protocol
+                    && forward.listener.addresses.contains(&address.ip())
+            })
+    }
 }
 
 /// Returns whether a flow must end after the rules have changed from `old` to `new`: all flows of a

@@ -10,6 +10,8 @@ use netlink_sys::Socket;
 pub const HEADER_LEN: usize = NetlinkHeader::LEN;
 const NLMSG_ERROR: u16 = libc::NLMSG_ERROR as u16;
 const NLMSG_DONE: u16 = libc::NLMSG_DONE as u16;
+/// Size of the largest datagram that the kernel uses for a dump, in bytes.
+const MAX_DUMP_PART: usize = 32 << 10;
 /// Mask that removes the flag bits from an attribute's type.
 const TYPE_MASK: u16 = 0x3fff;
 
@@ -76,6 +78,10 @@ pub fn exchange(
     mut read: impl FnMut(KernelMessage<'_>),
 ) -> io::Result<()> {
     socket.send(request, 0)?;
+
+    // The kernel sizes the parts of a dump by the largest buffer that it has seen, and skips all
+    // earlier entries for each part. Small parts would make that quadratic cost dominate.
+    socket.recv(&mut vec![0; MAX_DUMP_PART], libc::MSG_PEEK)?;
 
     loop {
         let (datagram, _) = socket.recv_from_full()?;
