@@ -113,7 +113,9 @@ impl World<Daemon> {
                 )
             })
             .collect();
-        let roster = created.with(admissions.iter().map(String::as_str)).unwrap();
+        let roster = created
+            .with(admissions.iter().map(String::as_str))
+            .unwrap_or(created);
 
         for node in 0..permanent {
             world.nodes[node].set_credentials(Credentials::new(key(node), roster.clone()));

@@ -229,12 +229,12 @@ mod tests {
         );
         let table = table(&[base, ours]);
         assert!(
-            table.contains("\n| native | 40.0 | 40.0 | 5.00 | 9.00 | 400 | 30.0 | 20.0 |\n"),
+            table.contains("\n| native | 40.0 | 50.0 | 40.0 | 5.00 | 9.00 | 400 | 30.0 | 20.0 |\n"),
             "{table}"
         );
         assert!(
             table.contains(
-                "\n| weave | 10.0 = **0.50** [0.25, 1.00] | 40.0 = **1.00** [1.00, 1.00] |"
+                "\n| weave | 10.0 = **0.50** [0.25, 1.00] | 50.0 = **1.00** [1.00, 1.00] |"
             ),
             "{table}"
         );

@@ -6,7 +6,7 @@
 use std::fs;
 use std::time::Instant;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_tests::engine::{Engine, directory};
 use weave_tests::lab::{Host, Lab, Plan};
@@ -184,6 +184,10 @@ fn populate([first, second]: &[Host; 2], size: u16) -> Result<[Engine<'_>; 2]> {
     heading(&format!("A cluster of size {size}"));
     let engines = [Engine::start(first)?, Engine::start(second)?];
     let [near, far] = &engines;
+    ensure!(
+        near.major_version()? >= 28,
+        "sandboxes need Docker 28: install it, or set WEAVE_LAB_DOCKER as for the tests"
+    );
     connect(BenchNetworkKind::Weave, near, far)?;
 
     let serve = |engine: &Engine<'_>, name: &str, options: &str| {
