@@ -254,7 +254,7 @@ fn forget(store: &Store, call: &ForwardedCommand, named: &Services) -> Outcome {
     }
 }
 
-/// Runs a program, and terminates it when the client disconnects. Without a terminal, SSH signals a
+/// Runs a program that only reads, and kills it when the client disconnects. Without a terminal, SSH signals a
 /// disconnect only by closing standard input, which a program that prints nothing would not notice.
 async fn run_until_input_ends(mut command: Command) -> Outcome {
     let mut child = command
@@ -270,7 +270,8 @@ async fn run_until_input_ends(mut command: Command) -> Outcome {
             reason = "an error ends the input, too"
         )]
         let _ = io::copy(&mut io::stdin(), &mut io::sink());
-        group.map(|group| killpg(group, Signal::SIGTERM))
+        // Docker's client ignores SIGTERM while it starts the plugin.
+        group.map(|group| killpg(group, Signal::SIGKILL))
     });
 
     exit_with(child.wait().await.map_err(cannot_run)?.code())
