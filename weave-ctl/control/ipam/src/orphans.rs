@@ -54,7 +54,7 @@ pub(super) struct LostAddress {
     pub(crate) since: Now,
 }
 
-/// How far the recovery of an orphaned address has got on a Kubernetes node.
+/// State of the recovery of an orphaned address on a Kubernetes node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Recovery {
     /// Its new owner has not answered yet.

@@ -191,6 +191,8 @@ pub struct Forwarding {
     /// so direct packets from these peers are still accepted for a while.
     replaced: BTreeMap<u32, RetainedNextHop>,
     short_ids: BTreeMap<PeerName, u32>,
+    /// Next hops that were retained before this time are not renewed.
+    renews_from: Option<Now>,
 }
 
 impl Forwarding {
@@ -253,6 +255,11 @@ impl Forwarding {
         }
     }
 
+    /// Lets the next hops of the peers that are absent, or about to vanish, expire without renewal.
+    pub fn stop_awaiting(&mut self, now: Now) {
+        self.renews_from = Some(now + STRAGGLING);
+    }
+
     /// Renews the retained next hops that are about to expire, if their peer `is_awaited`.
     /// `identify` names the neighbour of a next hop that an earlier daemon has left.
     pub fn renew(
@@ -264,6 +271,7 @@ impl Forwarding {
         let due = self
             .retained
             .iter_mut()
+            .filter(|(_, retained)| self.renews_from <= Some(retained.since))
             .filter(|(_, retained)| retained.until <= now && now < retained.since + MAX_RETENTION);
 
         for (id, retained) in due {

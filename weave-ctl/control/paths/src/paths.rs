@@ -359,6 +359,12 @@ impl Paths {
         self.host.is_stale = true;
     }
 
+    /// Ends the forwarding to absent peers within a minute, because their keys stem from a password
+    /// that is no longer accepted.
+    pub fn stop_awaiting(&mut self, now: Now) {
+        self.forwarding.stop_awaiting(now);
+    }
+
     /// In a partial mesh, requests a connection to a peer and keeps it open for a few minutes.
     pub fn require_connection(&mut self, now: Now, mesh: &Mesh, peer: PeerName) {
         if mesh.is_partial() && mesh.connection_to(peer).is_none() {

@@ -56,6 +56,8 @@ pub struct LaunchOptions {
     pub host_key: Option<bool>,
     /// Location in which the password is kept for the next start.
     pub saved_password: SavedPassword,
+    /// Whether the saved password is no longer accepted. The daemon sets this when it starts.
+    pub has_new_password: bool,
     /// Address allocation; `None` if disabled.
     pub ipam: Option<IpamOptions>,
     /// WeaveDNS; `None` if disabled.

@@ -53,6 +53,21 @@ impl SavedPassword {
         Ok(Passwords { current, previous })
     }
 
+    /// Returns whether any copy may have a password that is not among `accepted`. `launch` has
+    /// already replaced one copy by the time that the daemon asks.
+    #[must_use]
+    pub fn may_differ_from(&self, accepted: &Passwords) -> bool {
+        let is_accepted = |saved: Passwords| {
+            saved.current == accepted.current || Some(saved.current) == accepted.previous
+        };
+
+        let mut copies = self
+            .directories
+            .iter()
+            .map(|directory| load_from(directory));
+        !copies.all(|copy| copy.is_ok_and(|saved| saved.is_none_or(is_accepted)))
+    }
+
     /// Returns a file which shows that this host has had a password, even if it is empty or cannot
     /// be read.
     #[must_use]
@@ -180,6 +195,28 @@ fn write(path: &Path, password: &Password) -> io::Result<()> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn one_outdated_copy_shows_that_the_password_is_new() {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let saved = SavedPassword {
+            directories: dirs.iter().map(|dir| dir.path().to_owned()).collect(),
+        };
+        let [old, new] = [b"old", b"new"].map(|text| Password::new(text.to_vec()));
+        let mut accepted = Passwords {
+            current: new.clone(),
+            previous: None,
+        };
+
+        write(&dirs[0].path().join(PASSWORD), &new).unwrap();
+        assert!(!saved.may_differ_from(&accepted));
+
+        write(&dirs[1].path().join(PASSWORD), &old).unwrap();
+        assert!(saved.may_differ_from(&accepted));
+
+        accepted.previous = Some(old);
+        assert!(!saved.may_differ_from(&accepted));
+    }
 
     #[test]
     fn an_unreadable_previous_password_is_not_forgotten() {

@@ -171,6 +171,10 @@ fn take_passwords(options: &mut LaunchOptions) -> std::io::Result<Option<Passwor
         .map(|current| saved.starting_with(current))
         .transpose()?;
 
+    options.has_new_password = passwords
+        .as_ref()
+        .is_some_and(|now| saved.may_differ_from(now));
+
     let updated = match &passwords {
         Some(passwords) => saved.save(passwords),
         None => saved.forget(),

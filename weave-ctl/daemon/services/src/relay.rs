@@ -48,7 +48,7 @@ const ERROR_DELAY: Duration = Duration::from_millis(100);
 /// Length of the queue of connections that have not been accepted yet.
 const BACKLOG: i32 = 1024;
 
-/// What a relay serves.
+/// Addresses and targets of a relay.
 #[derive(Default)]
 pub(super) struct RelayRoute {
     /// Addresses of this host at which clients are served. The socket is bound to all of them, so

@@ -133,8 +133,11 @@ impl EspManager {
     }
 
     /// Returns whether a next hop of the previous daemon can stay in use. It must match this
-    /// daemon's encryption options, and if it is encrypted, its tunnel must still exist.
+    /// daemon's password and encryption options, and if it is encrypted, its tunnel must still exist.
     pub(crate) fn may_keep(&self, config: &Config, hop: &NextHop) -> bool {
+        if config.has_new_password {
+            return false;
+        }
         if hop.flags & NextHop::ENCRYPTED == 0 {
             return !config.is_encrypted
                 || config

@@ -86,6 +86,8 @@ pub struct Config {
     pub udp_port_user: Option<u32>,
     /// Whether traffic between hosts is encrypted.
     pub is_encrypted: bool,
+    /// Whether the previous daemon had a password that this one doesn't accept.
+    pub has_new_password: bool,
     /// Settings of network policy.
     pub policy: policy::HostPolicyOptions,
     /// Directories for state, runtime files and BPF pins.

@@ -217,6 +217,7 @@ fn derive(
         password: None,
         admits_strangers: layers.admits_strangers,
         host_key: config.host_key,
+        has_new_password: false,
         saved_password: SavedPassword {
             directories: saved::directories(&env.paths, config.data_dir.as_deref()),
         },

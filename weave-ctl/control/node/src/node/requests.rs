@@ -336,6 +336,9 @@ impl Node {
         for conn in revoked {
             self.close(time, conn, ConnectionError::other(REVOKED));
         }
+        if finished.changed {
+            self.paths.stop_awaiting(time.now);
+        }
 
         Ok(self.save_passwords(id, finished.into()))
     }

@@ -37,6 +37,7 @@ pub(super) fn host(
         dns_redirect: options.dns.as_ref().and_then(|dns| dns.redirected_port),
         udp_port_user: None,
         is_encrypted,
+        has_new_password: options.has_new_password,
         policy: options.policy.clone(),
         paths: options.paths.clone(),
     }
