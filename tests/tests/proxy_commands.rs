@@ -20,13 +20,14 @@ docker import shown.tar nothing && docker import -c "$e" shown.tar e && docker i
     docker import -c "$e" -c "$c" shown.tar ec && docker import -c "USER app" shown.tar user"#;
 
 /// Script that runs all images with each option and command, and prints exit status and output.
+/// Without its tag, a short name may be taken for the start of another image's ID.
 const COMBINATIONS: &str = r#"
 cd "$1"
 for image in nothing e c ec; do
     {
         for option in "" --entrypoint=show; do
             for command in "" "show G"; do
-                said=$(docker run --rm --network none $option $image $command 2>&1)
+                said=$(docker run --rm --network none $option $image:latest $command 2>&1)
                 echo "$? $image $option $command: $said"
             done
         done
@@ -143,9 +144,9 @@ fn check_large_chunks(world: &ProxiedEngine<'_>) -> Result<()> {
     // A request passes whose body, an image archive, is a single large chunk.
     let saved = world.files()?.join("saved.tar");
     world
-        .docker(&["save", "--output", &saved.display().to_string(), "c"])?
+        .docker(&["save", "--output", &saved.display().to_string(), "c:latest"])?
         .ok()?;
-    world.docker(&["rmi", "c"])?.ok()?;
+    world.docker(&["rmi", "c:latest"])?.ok()?;
     let tar = std::fs::read(&saved)?;
     ensure!(
         tar.len() > 1 << 16,
@@ -161,7 +162,7 @@ fn check_large_chunks(world: &ProxiedEngine<'_>) -> Result<()> {
     let answer = world.raw([head.as_bytes(), &tar, b"\r\n0\r\n\r\n"].concat())?;
     ensure!(answer.contains("Loaded image: c:latest"), "{answer}");
 
-    let shown = world.docker(&["run", "--rm", "c"])?.ok()?;
+    let shown = world.docker(&["run", "--rm", "c:latest"])?.ok()?;
     ensure!(shown == "</bin/show> C\n", "{shown}");
     Ok(())
 }

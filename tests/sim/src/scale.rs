@@ -30,14 +30,14 @@ const MESSAGE_OVERHEAD: u64 = 2 * 52 + 4 + 16;
 /// checksums.
 const WITNESSES: usize = 5;
 
-/// How the hosts of a cluster authenticate each other.
+/// Method by which the hosts of a cluster authenticate each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Authentication {
-    /// Not at all, and they don't encrypt.
+    /// No authentication, and no encryption.
     None,
-    /// By a password.
+    /// A common password.
     Password,
-    /// By host keys. The creator is the only admin.
+    /// Host keys. The creator is the only admin.
     HostKeys,
 }
 
@@ -65,7 +65,7 @@ pub struct Scale {
     pub hosts: usize,
     /// Number of containers of all hosts together, each with an address, a name and labels.
     pub containers: usize,
-    /// How the hosts authenticate each other.
+    /// Method of authentication.
     pub authentication: Authentication,
     /// `--full-mesh-limit` of all hosts.
     pub full_mesh_limit: usize,
@@ -345,7 +345,14 @@ impl World<Daemon> {
 
     fn add_name(&mut self, node: usize, name: &str) {
         let name = name.to_owned();
-        self.send_request(node, ClientRequest::Name { name, exists: true });
+        if self.nodes[node].saved_credentials().is_none() {
+            return self.send_request(node, ClientRequest::Name { name, exists: true });
+        }
+
+        // With host keys, a name counts only for the address of one of the host's containers.
+        let (address, _) = self.ledger.addresses_owned_at(node).next().unwrap();
+        self.ledger.names.insert(name.clone(), (node, Some(true)));
+        self.send_request(node, ClientRequest::NameAddress(name, address));
     }
 
     /// Adds a name at a host, and returns the time until all running hosts answer for it.

@@ -124,7 +124,12 @@ fn only_real_destinations_and_the_api_server_count() {
                 .collect();
             let ports: Vec<_> = (1..600).map(|n| json!({"port": 2 * n})).collect();
             let mut spec = pods("name", "thief");
-            spec["ingress"] = json!([{"from": blocks, "ports": ports}]);
+            // Blocks share their entries unless other rules tell them apart.
+            let singles = blocks
+                .iter()
+                .map(|block| json!({"from": [block], "ports": [{"port": 1}]}));
+            let all = json!({"from": blocks, "ports": ports});
+            spec["ingress"] = singles.chain([all]).collect();
             cluster.apply(&[network_policy("large", spec)])?;
 
             eventually("an Event of the pod", || {

@@ -89,7 +89,7 @@ fn install(cluster: &Cluster) -> Result<()> {
         "clusters": [{"name": "front", "cluster": {"server": server}}],
     });
     for host in cluster.lab().hosts() {
-        let directory = disk(host).join("var/lib/weave");
+        let directory = disk(host).join("disk/var/lib/weave");
         fs::create_dir_all(&directory)?;
         fs::write(directory.join("kubeconfig"), kubeconfig.to_string())?;
     }
