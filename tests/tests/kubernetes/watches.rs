@@ -83,10 +83,12 @@ fn nodes_wait_and_resume_their_watches_after_an_error_in_the_stream() {
 /// Installs weave, and makes it talk to the [`Front`].
 fn install(cluster: &Cluster) -> Result<()> {
     let server = format!("http://{}:{FRONT_PORT}", cluster.lab().host(1)?.ipv4()?);
+    // The client needs one even without TLS, and the image has none.
+    let authority = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt";
     let kubeconfig = json!({
         "current-context": "front",
         "contexts": [{"name": "front", "context": {"cluster": "front", "namespace": "kube-system"}}],
-        "clusters": [{"name": "front", "cluster": {"server": server}}],
+        "clusters": [{"name": "front", "cluster": {"server": server, "certificate-authority": authority}}],
     });
     for host in cluster.lab().hosts() {
         let directory = disk(host).join("disk/var/lib/weave");
