@@ -191,8 +191,8 @@ pub struct Forwarding {
     /// so direct packets from these peers are still accepted for a while.
     replaced: BTreeMap<u32, RetainedNextHop>,
     short_ids: BTreeMap<PeerName, u32>,
-    /// Next hops that were retained before this time are not renewed.
-    renews_from: Option<Now>,
+    /// Next hops of peers that vanished before this time are not retained.
+    retains_from: Option<Now>,
 }
 
 impl Forwarding {
@@ -255,9 +255,10 @@ impl Forwarding {
         }
     }
 
-    /// Lets the next hops of the peers that are absent, or about to vanish, expire without renewal.
-    pub fn stop_awaiting(&mut self, now: Now) {
-        self.renews_from = Some(now + STRAGGLING);
+    /// Drops the next hops of absent peers. If connections have just been closed, that includes the
+    /// peers that vanish in the next seconds. Nothing is left for a restarted daemon to adopt.
+    pub fn stop_awaiting(&mut self, now: Now, has_closed: bool) {
+        self.retains_from = Some(if has_closed { now + STRAGGLING } else { now });
     }
 
     /// Renews the retained next hops that are about to expire, if their peer `is_awaited`.
@@ -271,7 +272,6 @@ impl Forwarding {
         let due = self
             .retained
             .iter_mut()
-            .filter(|(_, retained)| self.renews_from <= Some(retained.since))
             .filter(|(_, retained)| retained.until <= now && now < retained.since + MAX_RETENTION);
 
         for (id, retained) in due {
@@ -474,7 +474,8 @@ impl Forwarding {
         }
 
         self.retained.retain(|id, retained| {
-            !live.contains(id) && retained.until > now && *id != view.own_id
+            let is_current = self.retains_from <= Some(retained.since) && retained.until > now;
+            is_current && !live.contains(id) && *id != view.own_id
         });
     }
 

@@ -154,18 +154,18 @@ fn a_retention_is_renewed_while_the_peer_is_awaited_but_not_for_ever() {
 fn a_peer_that_is_gone_after_a_change_of_password_is_not_awaited() {
     let alone = ForwardingView::default();
 
-    for (vanishes_at, is_kept) in [(50, false), (101, false), (200, true)] {
+    for (vanishes_at, has_closed, is_kept) in [
+        (50, false, false),
+        (101, true, false),
+        (101, false, true),
+        (200, true, true),
+    ] {
         let mut forwarding = Forwarding::default();
         forwarding.update(at(0), &view());
-        forwarding.stop_awaiting(at(100));
-        forwarding.update(at(vanishes_at), &alone);
+        forwarding.stop_awaiting(at(100), has_closed);
 
-        let later = at(vanishes_at + 60);
-        forwarding.renew(later, |_| None, |_| true);
-        assert_eq!(
-            forwarding.update(later, &alone).peers.contains_key(&102),
-            is_kept
-        );
+        let tables = forwarding.update(at(vanishes_at), &alone);
+        assert_eq!(tables.peers.contains_key(&102), is_kept, "{vanishes_at}");
     }
 }
 

@@ -359,10 +359,11 @@ impl Paths {
         self.host.is_stale = true;
     }
 
-    /// Ends the forwarding to absent peers within a minute, because their keys stem from a password
-    /// that is no longer accepted.
-    pub fn stop_awaiting(&mut self, now: Now) {
-        self.forwarding.stop_awaiting(now);
+    /// Ends the forwarding to absent peers, because their keys stem from a password that this host
+    /// has replaced. `has_closed` says whether it has just closed connections for that reason.
+    pub fn stop_awaiting(&mut self, now: Now, has_closed: bool) {
+        self.forwarding.stop_awaiting(now, has_closed);
+        self.host.is_stale = true;
     }
 
     /// In a partial mesh, requests a connection to a peer and keeps it open for a few minutes.

@@ -333,11 +333,11 @@ impl Node {
         force: bool,
     ) -> Result<ReplyTiming, RequestError> {
         let (finished, revoked) = self.keyring.finish(force)?;
+        if finished.changed {
+            self.paths.stop_awaiting(time.now, !revoked.is_empty());
+        }
         for conn in revoked {
             self.close(time, conn, ConnectionError::other(REVOKED));
-        }
-        if finished.changed {
-            self.paths.stop_awaiting(time.now);
         }
 
         Ok(self.save_passwords(id, finished.into()))
