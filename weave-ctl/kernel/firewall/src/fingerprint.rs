@@ -1,7 +1,7 @@
 //! Fingerprint of an nftables table, which shows whether another program has changed it.
 //!
-//! It is read through netlink, because `nft list` takes far longer than most changes. What the
-//! traffic changes is left out: counters, and the elements of dynamic sets.
+//! It is read through netlink, because `nft list` takes far longer than most changes. Counters
+//! and the elements of dynamic sets are left out, because they change with the traffic.
 
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash, Hasher as _};

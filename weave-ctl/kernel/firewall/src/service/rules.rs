@@ -63,7 +63,7 @@ pub struct Audience {
     pub shut_interfaces: BTreeSet<String>,
 }
 
-/// How new connections to one listener are forwarded.
+/// Forwarding rule for the new connections to one listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortForward {
     /// Addresses, port and protocol to which clients connect.
