@@ -161,6 +161,10 @@ async fn run_with_restarts(
     }
 }
 
+/// File in the run directory that exists until a daemon has dropped the next hops from before a new
+/// password.
+const NEW_PASSWORD_MARKER: &str = "new-password";
+
 /// Moves the password out of the options, because it may change at run time, and saves it for the
 /// next start. If there is no password, the saved one is removed. `launch` has already checked that
 /// the user intends this.
@@ -171,9 +175,15 @@ fn take_passwords(options: &mut LaunchOptions) -> std::io::Result<Option<Passwor
         .map(|current| saved.starting_with(current))
         .transpose()?;
 
-    options.has_new_password = passwords
+    // Saving hides the change from the next start, which must still see it if this one fails.
+    let marker = options.paths.run_dir.join(NEW_PASSWORD_MARKER);
+    if passwords
         .as_ref()
-        .is_some_and(|now| saved.may_differ_from(now));
+        .is_some_and(|now| saved.may_differ_from(now))
+    {
+        weave_os::file::replace(&marker, "")?;
+    }
+    options.has_new_password = marker.try_exists()?;
 
     let updated = match &passwords {
         Some(passwords) => saved.save(passwords),
@@ -486,6 +496,11 @@ async fn run_once(
     if handle.started().await.is_ok() {
         serving = Some(standby.start_serving().await);
         docker = Some(containers.start().await?);
+        let marker = options.paths.run_dir.join(NEW_PASSWORD_MARKER);
+        if let Err(error) = weave_os::file::remove(&marker) {
+            tracing::warn!(%error, "the next restart will interrupt the fast path");
+        }
+
         store.set_strict(true);
         status.is_ready.store(true, Ordering::Release);
         if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
