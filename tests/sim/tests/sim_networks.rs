@@ -337,6 +337,24 @@ fn a_network_can_be_created_right_after_the_lock() {
 }
 
 #[test]
+fn a_refilled_reserve_of_slots_stays_where_it_is() {
+    for peers in [6, 8, 10] {
+        let mut cluster = Cluster::new(1, peers, "10.32.0.0/17");
+        for number in 0..24 {
+            cluster.create(number % peers, &format!("net{number}"), None);
+            cluster.succeed();
+        }
+        let mut later_ring = || {
+            cluster.0.run(150);
+            let allocator = cluster.0.nodes[0].node().allocator().unwrap();
+            allocator.ring().entries.clone()
+        };
+
+        assert!(later_ring() == later_ring(), "{peers} hosts");
+    }
+}
+
+#[test]
 fn subnets_return_to_the_pool() {
     let mut cluster = Cluster::new(1, 3, SMALL_RANGE);
     for number in 0..17 {

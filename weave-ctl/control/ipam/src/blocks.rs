@@ -46,8 +46,8 @@ const MAX_KEPT_BLOCKS: usize = 128;
 pub struct SpaceNeeds {
     /// Further subnets with a reserve.
     pub subnets: Vec<Cidr>,
-    /// Range that is not returned, although it is unused.
-    pub kept: Option<Range>,
+    /// Ranges that are not returned, although they are unused.
+    pub kept: Vec<Range>,
     /// A subnet of which this host wants to own half, and the peer to ask for it.
     pub wanted: Option<(PeerName, Cidr)>,
 }
@@ -291,7 +291,7 @@ impl Allocator {
         let now = out.now();
         if *self.blocks.next_return.get_or_insert(now + RETURN_INTERVAL) <= now {
             self.blocks.next_return = Some(now + RETURN_INTERVAL);
-            self.return_unused(out, &subnets, needs.kept);
+            self.return_unused(out, &subnets, &needs.kept);
         }
     }
 
@@ -393,7 +393,7 @@ impl Allocator {
         &mut self,
         out: &mut dyn ChannelContext,
         subnets: &BTreeSet<Cidr>,
-        kept: Option<Range>,
+        kept: &[Range],
     ) {
         let us = self.config.name;
         let ours: Vec<_> = self
@@ -409,7 +409,7 @@ impl Allocator {
         };
 
         for block in ours {
-            if kept.is_some_and(|kept| kept.overlaps(block)) || !self.is_surplus(block, subnets) {
+            if kept.iter().any(|kept| kept.overlaps(block)) || !self.is_surplus(block, subnets) {
                 continue;
             }
 

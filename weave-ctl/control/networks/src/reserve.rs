@@ -7,7 +7,7 @@ use weave_ipam::allocator::Allocator;
 use weave_ipam::blocks::SpaceNeeds;
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::mix;
-use weave_types::address::Cidr;
+use weave_types::address::{Cidr, Range};
 use weave_types::name::PeerName;
 use weave_types::network::NetworkStanding;
 
@@ -45,7 +45,7 @@ pub(crate) fn needs(
         // address's owner, which should therefore be a host that uses the network.
         pool.0.includes(subnet)
             && !allocator.is_ephemeral()
-            && mix(view.own.as_u64() ^ u64::from(subnet.addr)) % hosts < keepers
+            && is_drawn(view.own, subnet, keepers, hosts)
     };
 
     let kept = view.table.all().iter().filter(|entry| {
@@ -60,11 +60,20 @@ pub(crate) fn needs(
         let free = FreeSlots::count(view, pool);
         let reserve = reserve_size(pool, hosts);
 
-        needs.kept = free.first_own.map(Cidr::range);
+        // A slot that was returned would be requested again at once.
+        needs.kept = free.own.iter().take(reserve).copied().collect();
         needs.wanted = free.block_to_ask_for(out, view, pool, reserve);
     }
 
     needs
+}
+
+/// Returns whether `host` is among the keepers of `subnet`, who number `keepers` of `hosts` on
+/// average. A growing cluster only ever drops keepers, so that reserves don't move with each host
+/// that joins.
+fn is_drawn(host: PeerName, subnet: Cidr, keepers: u64, hosts: u64) -> bool {
+    let lot = mix(host.as_u64() ^ u64::from(subnet.addr));
+    (u128::from(lot) * u128::from(hosts)) >> u64::BITS < keepers.into()
 }
 
 /// Returns the parts of the pool with this prefix length in which there is no network.
@@ -92,15 +101,15 @@ fn reserve_size(pool: SubnetPool, hosts: u64) -> usize {
 struct FreeSlots {
     /// Number of free slots by arbiter.
     by_arbiter: BTreeMap<PeerName, usize>,
-    /// First free slot of which this host is the arbiter.
-    first_own: Option<Cidr>,
+    /// Free slots of which this host is the arbiter, ascending.
+    own: Vec<Range>,
 }
 
 impl FreeSlots {
     fn count(view: &RegistryView<'_>, pool: SubnetPool) -> Self {
         let mut free = Self {
             by_arbiter: BTreeMap::new(),
-            first_own: None,
+            own: Vec::new(),
         };
 
         for slot in free_parts(view, pool, pool.slot_len()) {
@@ -110,7 +119,7 @@ impl FreeSlots {
 
             *free.by_arbiter.entry(arbiter).or_default() += 1;
             if arbiter == view.own {
-                free.first_own.get_or_insert(slot);
+                free.own.push(slot.range());
             }
         }
 
@@ -141,7 +150,7 @@ impl FreeSlots {
         pool: SubnetPool,
         reserve: usize,
     ) -> Option<(PeerName, Cidr)> {
-        let own = self.of(view.own);
+        let own = self.own.len();
         if 4 * own >= 3 * reserve {
             return None;
         }
@@ -170,5 +179,28 @@ impl FreeSlots {
                 let is_whole = view.owners(block).all(|other| other == owner);
                 (is_whole && self.can_spare(out, view, owner, min_slots)).then_some((owner, block))
             })
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_growing_cluster_only_drops_keepers() {
+        let pool = "10.40.0.0/13".parse().unwrap();
+        let keepers = |hosts| -> BTreeSet<_> {
+            let names = (1..=1000).filter_map(PeerName::from_u64);
+            names
+                .filter(|name| is_drawn(*name, pool, SLOT_KEEPERS, hosts))
+                .collect()
+        };
+
+        assert_eq!(keepers(SLOT_KEEPERS).len(), 1000);
+        assert!((16..=48).contains(&keepers(1000).len()));
+        for hosts in SLOT_KEEPERS..1000 {
+            assert!(keepers(hosts + 1).is_subset(&keepers(hosts)), "{hosts}");
+        }
     }
 }
