@@ -16,6 +16,8 @@ pub struct Members {
     /// Keys of the members by peer name. A name can have several keys if two admins admitted hosts
     /// with that name at the same time.
     keys: BTreeMap<PeerName, Vec<PublicKey>>,
+    /// Result of [`Self::get`] for each of these names.
+    hosts: BTreeMap<PeerName, RosterHost>,
     /// Names of the hosts that were revoked, or whose admission is void.
     evicted: BTreeSet<PeerName>,
 }
@@ -31,10 +33,21 @@ impl Members {
             }
         }
 
+        let hosts = keys.iter().filter_map(|(name, keys)| {
+            let hosts = keys
+                .iter()
+                .filter_map(|key| credentials.roster.member(*key));
+            let weakest =
+                hosts.min_by_key(|host| (!host.has_scope(), host.role == HostRole::Admin));
+            Some((*name, weakest?.clone()))
+        });
+        let hosts = hosts.collect();
+
         let evicted = credentials.roster.evicted();
         Self {
             credentials,
             keys,
+            hosts,
             evicted,
         }
     }
@@ -55,12 +68,7 @@ impl Members {
     /// hosts with the same name, in which case the one with fewer rights is returned.
     #[must_use]
     pub fn get(&self, peer: PeerName) -> Option<&RosterHost> {
-        let hosts = self
-            .keys
-            .get(&peer)?
-            .iter()
-            .filter_map(|key| self.roster().member(*key));
-        hosts.min_by_key(|host| (!host.has_scope(), host.role == HostRole::Admin))
+        self.hosts.get(&peer)
     }
 
     /// Returns whether the roster has a host with this name, even a revoked one. Ephemeral hosts
@@ -72,7 +80,7 @@ impl Members {
 
     /// Returns all members and admins.
     pub fn all(&self) -> impl Iterator<Item = &RosterHost> {
-        self.keys.keys().filter_map(|peer| self.get(*peer))
+        self.hosts.values()
     }
 }
 

@@ -78,7 +78,7 @@ impl Roster {
         let records: BTreeMap<_, _> = rooted
             .into_iter()
             .filter(|record| record.statement != RosterStatement::Create || record.by == root)
-            .map(|record| (gossip_key(&record.line), Arc::clone(record)))
+            .map(|record| (gossip_key(record.digest), Arc::clone(record)))
             .collect();
         let sorted: Vec<_> = records.values().cloned().collect();
 

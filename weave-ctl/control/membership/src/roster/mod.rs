@@ -201,9 +201,9 @@ fn size<'a>(records: impl IntoIterator<Item = &'a Arc<SignedStatement>>) -> usiz
     records.into_iter().map(|record| record.line.len()).sum()
 }
 
-/// Returns the key of a line in the gossip channel.
-fn gossip_key(line: &str) -> u64 {
-    u64::from_be_bytes(Digest::hash_of(line.as_bytes()).prefix())
+/// Returns the key of a record in the gossip channel.
+fn gossip_key(line: Digest) -> u64 {
+    u64::from_be_bytes(line.prefix())
 }
 
 /// Role of a host that was admitted at some time.
@@ -366,8 +366,9 @@ impl Roster {
     /// is added only if it is new, is signed by a current or former admin, and fits within the size
     /// limit.
     pub fn with<'a>(&self, lines: impl Iterator<Item = &'a str>) -> Option<Self> {
+        let is_known = |line| self.records.contains_key(&gossip_key(line));
         let new: Vec<_> = lines
-            .filter(|line| !self.records.contains_key(&gossip_key(line)))
+            .filter(|line| !is_known(Digest::hash_of(line.as_bytes())))
             .filter_map(SignedStatement::decode)
             .map(Arc::new)
             .collect();
@@ -391,9 +392,7 @@ impl Roster {
             // Measure only the valid records, so that a revocation which voids a flood of
             // records still fits.
             if size(&effective) > ROOM {
-                all.retain(|record| {
-                    record.by == self.root || self.records.contains_key(&gossip_key(&record.line))
-                });
+                all.retain(|record| record.by == self.root || is_known(record.digest));
             } else {
                 all = effective;
             }
