@@ -87,6 +87,8 @@ pub struct Daemon {
     pub default_subnet: Cidr,
     /// Age at which the next process renews keys.
     pub rekey_after: Duration,
+    /// Replaces [`MAX_TURN`] on this host.
+    pub(crate) max_turn: u64,
     /// Whether the next process runs on a Kubernetes node.
     pub is_node: bool,
     /// State of the latest process; `None` before the first launch.
@@ -297,6 +299,7 @@ impl World<Daemon> {
     /// Creates a network of hosts with empty disks, whose daemons have not been launched.
     pub fn with_daemons(settings: Settings, launch: impl Fn(usize) -> LaunchOptions) -> Self {
         log::listen();
+        weave_membership::verified::remember();
         let mut world = Self::empty(settings);
 
         for node in 0..world.settings.peers {
@@ -304,6 +307,7 @@ impl World<Daemon> {
                 default_subnet: launch(node).range,
                 launch: launch(node),
                 rekey_after: Duration::from_secs(3600),
+                max_turn: MAX_TURN,
                 is_node: false,
                 memory: None,
                 disk: Disk::default(),
@@ -499,7 +503,7 @@ impl World<Daemon> {
         memory.node.handle(time, input);
         memory.spins = 0;
 
-        let at = self.now + self.delay(MAX_TURN);
+        let at = self.now + self.delay(self.nodes[node].max_turn);
         self.wake_at(node, at);
     }
 

@@ -11,12 +11,14 @@ use weave_node::TrustRequest;
 
 use super::ephemeral::key;
 use super::statistics::resident_memory;
-use super::{ClientRequest, Daemon, LaunchOptions, Process, Settings, World, name};
+use super::{ClientRequest, Daemon, LaunchOptions, Process, Settings, Traffic, World, name};
 
 /// Host with which all others are launched.
 const CREATOR: usize = 0;
 /// Time in which all hosts are launched.
 const LAUNCH_TIME: Duration = Duration::from_secs(20);
+/// Time that each host of the cluster adds to the longest turn of a daemon, in microseconds.
+const TURN_PER_HOST: u64 = 100;
 /// Time limit of each step, in seconds.
 const LIMIT: u64 = 300;
 /// Time for probes and connections to calm down before idle traffic is measured, in seconds.
@@ -156,13 +158,16 @@ impl Scale {
     #[must_use]
     pub fn measure(&self) -> ScaleFigures {
         let started = Instant::now();
-        let log = |world: &World<Daemon>, what: &str| {
+        let mut logged = Traffic::default();
+        let mut log = |world: &World<Daemon>, what: &str| {
             if self.verbose {
                 let (real, memory) = (started.elapsed().as_secs(), resident_memory() >> 20);
                 let (simulated, events) = (world.now.as_secs(), world.handled);
                 eprintln!(
                     "{simulated:>5} s  {what} ({real} s of real time, {events} events, {memory} MB)"
                 );
+                self.print_traffic(&world.traffic.since(&logged));
+                logged = world.traffic.clone();
             }
         };
 
@@ -173,6 +178,10 @@ impl Scale {
         } else {
             self.world()
         };
+        for host in &mut world.nodes {
+            host.max_turn = host.max_turn.max(TURN_PER_HOST * self.hosts as u64);
+        }
+
         let joining = world.recover("joining", |world| self.launch_all(world));
         log(world, &format!("all hosts have joined: {joining}"));
 
@@ -221,6 +230,20 @@ impl Scale {
             restart,
             partition,
             deaths,
+        }
+    }
+
+    /// Prints the kinds of messages of which a host has sent at least 1 kB.
+    fn print_traffic(&self, traffic: &Traffic) {
+        let hosts = self.hosts as u64;
+        for ((tag, channel), sent) in traffic.iter() {
+            let (messages, kilobytes) = (sent.messages / hosts, sent.bytes / hosts / 1000);
+            if kilobytes > 0 {
+                eprintln!(
+                    "{:9}tag {tag} {channel}: {messages} messages, {kilobytes} kB",
+                    ""
+                );
+            }
         }
     }
 

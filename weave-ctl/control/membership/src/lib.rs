@@ -33,3 +33,5 @@ pub mod nodes;
 pub mod passwords;
 pub mod roster;
 pub mod tls;
+#[cfg(feature = "testing")]
+pub mod verified;

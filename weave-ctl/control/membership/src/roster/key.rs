@@ -208,9 +208,12 @@ impl PublicKey {
     }
 
     pub(crate) fn verifies(&self, message: &[u8], signature: &Signature) -> bool {
-        UnparsedPublicKey::new(&ED25519, self.as_bytes())
-            .verify(message, &signature.0)
-            .is_ok()
+        let key = UnparsedPublicKey::new(&ED25519, self.as_bytes());
+        let verify = || key.verify(message, &signature.0).is_ok();
+
+        #[cfg(feature = "testing")]
+        let verify = || crate::verified::once(&[self.as_bytes(), &signature.0, message], verify);
+        verify()
     }
 }
 
