@@ -2,6 +2,7 @@
 //! --hostile` runs the long version.
 
 use std::io::Write as _;
+use std::net::Ipv4Addr;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::ensure;
@@ -75,5 +76,61 @@ fn forged_policy_records_do_not_last() {
         first.weave(&["stop", "--keep-traffic"])?.ok()?;
         first.launch(&[])?;
         check_recovery()
+    });
+}
+
+/// Each document would take gigabytes if its parts were multiplied out. The host where it enters
+/// refuses it, and a host that gets it from a peer all the same goes on.
+#[test]
+#[ignore = "needs root"]
+fn oversized_policies_do_not_end_a_daemon() {
+    Plan::mesh(2).without_keys().test("oversized", |lab| {
+        let (host, stranger) = (lab.host(1)?, lab.host(2)?);
+        host.launch(&[])?;
+        let daemons = host.daemon_pids();
+        for pid in &daemons {
+            host.sh(&format!("prlimit --pid {pid} --data={} --core=0", 1 << 30))?;
+        }
+        let (server, client) = (App::attach(host, "server")?, App::attach(host, "client")?);
+        App::attach(host, "victim")?;
+
+        let block = |n: u32| json!({"ipBlock": {"cidr": format!("{}/32", Ipv4Addr::from(0xc612_0000 + 2 * n))}});
+        let port = |n: u32| json!({"port": 2 * n + 1});
+        let ports = |count| (0..count).map(port).collect::<Vec<_>>();
+        let blocks: Vec<_> = (0..10_000).map(block).collect();
+        let by_block = |n| json!({"from": [block(n)], "ports": [port(n)]});
+        let by_anyone = json!({"from": [{"ipBlock": {"cidr": "198.18.0.0/15"}}], "ports": ports(20_000)});
+        let nested: Vec<_> = (0..8_000).map(by_block).chain([by_anyone]).collect();
+
+        let documents = [
+            ("many-rules", json!({"ingress": vec![json!({}); 70_000]})),
+            ("nested-blocks", json!({"ingress": nested})),
+        ];
+        for (name, spec) in &documents {
+            let text = network_policy(name, "victim", spec.clone()).to_string();
+            let refusal = policy::run_with_file(host, &["apply"], &text)?;
+            ensure!(refusal.code != 0 && refusal.stderr.contains("more than"), "{name}: {}", refusal.stderr);
+        }
+
+        let now = UNIX_EPOCH.elapsed()?.as_millis() as u64;
+        let wide = ("wide", json!({"ingress": [{"from": blocks, "ports": ports(20_000)}]}));
+        let records = documents.into_iter().chain([wide]).map(|(name, spec)| {
+            let id = json!({"kind": "NetworkPolicy", "namespace": "default", "name": name});
+            let document = json!({"id": id, "source": network_policy(name, "victim", spec)});
+            json!({"origin": "fe:00:00:00:00:01", "version": now, "content": {"document": document}})
+        });
+        send_policy_records(stranger, host, &records.collect::<Vec<_>>())?;
+        wait_for("the last record", LIMIT, || {
+            Ok(host.weave(&["policy", "list"])?.ok()?.contains("wide").then_some(()))
+        })?;
+
+        // Other containers still start, and other policies still take effect.
+        let late = App::attach(host, "late")?;
+        apply(host, &only_between("client", "server", 80))?;
+        let listener = server.listen(80)?;
+        client.connect(&listener)?;
+        late.cannot_connect(&listener)?;
+        ensure!(host.daemon_pids() == daemons, "the daemon has restarted");
+        Ok(())
     });
 }
