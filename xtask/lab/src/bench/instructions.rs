@@ -55,8 +55,10 @@ enum Rows {
     EspLowId,
     /// ESP without its offload module
     EspNoOffload,
-    /// The kernel's VXLAN with ESP on a bridge, without and with the offload module
+    /// The kernel's VXLAN with ESP on a bridge
     VxlanEsp,
+    /// The same in UDP, with the offload that the kernel has for that
+    VxlanNatT,
     /// The kernel's WireGuard, routed
     Wireguard,
 }
@@ -144,11 +146,8 @@ fn print_rows(rows: Rows) -> Result<()> {
                 both_links("ESP without esp4_offload"),
             )
         }),
-        Rows::VxlanEsp => {
-            without_offload(|| vxlan_with_esp("kernel vxlan with ESP, without esp4_offload"))?;
-            shell::run(Command::new("modprobe").arg("esp4_offload"))?;
-            vxlan_with_esp("kernel vxlan with ESP")
-        }
+        Rows::VxlanEsp => vxlan_with_esp("kernel vxlan with ESP", None),
+        Rows::VxlanNatT => vxlan_with_esp("kernel vxlan with ESP and NAT-T", Some(4500)),
         Rows::Wireguard => wireguard(),
     }
 }
@@ -245,9 +244,15 @@ fn rival_lab() -> Result<Lab> {
     Ok(lab)
 }
 
-fn vxlan_with_esp(name: &str) -> Result<()> {
+fn vxlan_with_esp(name: &str, port: Option<u16>) -> Result<()> {
+    shell::run(Command::new("modprobe").arg("esp4_offload"))?;
     let lab = rival_lab()?;
-    let (from, to, address) = paths::encrypted_kernel_tunnel(&lab)?;
+    let hosts = lab.hosts().iter();
+    let _sockets = hosts
+        .filter_map(|host| Some(paths::receive_nat_t(host, port?)))
+        .collect::<Result<Vec<_>>>()?;
+
+    let (from, to, address) = paths::encrypted_kernel_tunnel(&lab, port)?;
     row(
         &format!("{name}, segments and GRO"),
         from.netns(),

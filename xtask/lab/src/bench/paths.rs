@@ -1,9 +1,10 @@
 //! Creates the paths that are compared. Each overlay has its own hosts, so that no path is slowed
 //! down by the interfaces of another.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, UdpSocket};
 
 use anyhow::Result;
+use weave_os::sockopt;
 use weave_tests::endpoints::in_family_of;
 use weave_tests::lab::{Container, Host, Lab, Plan, netns};
 
@@ -42,9 +43,15 @@ pub fn kernel_tunnel(lab: &Lab) -> Result<(Container, Container, Ipv4Addr)> {
     Ok((first.container, second.container, second.address))
 }
 
-/// As [`kernel_tunnel`], with ESP in transport mode, as in Docker's encrypted overlay networks.
-pub fn encrypted_kernel_tunnel(lab: &Lab) -> Result<(Container, Container, Ipv4Addr)> {
-    let state = "proto esp spi 256 aead 'rfc4106(gcm(aes))' twenty-bytes-of-key. 128";
+/// As [`kernel_tunnel`], with ESP in transport mode, as in Docker's encrypted overlay networks, and
+/// with weave's cipher. With a `port`, ESP travels in UDP, and each host needs [`receive_nat_t`].
+pub fn encrypted_kernel_tunnel(
+    lab: &Lab,
+    port: Option<u16>,
+) -> Result<(Container, Container, Ipv4Addr)> {
+    let key = "32-bytes-for-AES-256.and.a-salt-of-4";
+    let encap = port.map_or_default(|port| format!("encap espinudp {port} {port} 0.0.0.0"));
+    let state = format!("proto esp spi 256 aead 'rfc4106(gcm(aes))' {key} 128 {encap}");
     for (here, there) in [(1, 2), (2, 1)] {
         let host = lab.host(here)?;
         let own = host.address();
@@ -58,19 +65,24 @@ pub fn encrypted_kernel_tunnel(lab: &Lab) -> Result<(Container, Container, Ipv4A
 
     let (from, to, address) = kernel_tunnel(lab)?;
     // ESP needs room for its header, padding and tag.
+    let mtu = if port.is_some() { "1408" } else { "1416" };
     for container in [&from, &to] {
-        netns::ip(&[
-            "-n",
-            container.netns(),
-            "link",
-            "set",
-            "eth0",
-            "mtu",
-            "1416",
-        ])?;
+        netns::ip(&["-n", container.netns(), "link", "set", "eth0", "mtu", mtu])?;
     }
 
     Ok((from, to, address))
+}
+
+/// Makes a host's kernel receive ESP at a UDP port, with GRO, as long as the socket is open.
+pub fn receive_nat_t(host: &Host, port: u16) -> Result<UdpSocket> {
+    // From `linux/udp.h`.
+    const UDP_ENCAP: i32 = 100;
+    const UDP_ENCAP_ESPINUDP: i32 = 2;
+
+    let socket = netns::inside(host.netns(), || Ok(UdpSocket::bind(("0.0.0.0", port))?))?;
+    sockopt::set(&socket, libc::SOL_UDP, UDP_ENCAP, UDP_ENCAP_ESPINUDP)?;
+    sockopt::set(&socket, libc::SOL_UDP, libc::UDP_GRO, 1)?;
+    Ok(socket)
 }
 
 /// Launches weave and creates the path between the first and the last host, once each of the two
