@@ -112,6 +112,103 @@ fn an_interrupted_adoption_waits_for_the_labels_that_were_lost_with_the_data() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_new_daemon_completes_the_interfaces_that_docker_still_has() {
+    Plan::mesh(1).test("portrest", |lab| {
+        let host = lab.host(1)?;
+        let engine = Engine::start(host)?;
+        engine.launch(&[])?;
+        engine.sh("weave-ctl network create shop")?;
+
+        for (network, prefix) in [("weave", "vethwl"), ("shop", "vethwln")] {
+            let (web, client) = (format!("web-{network}"), format!("client-{network}"));
+            engine.run(&web, network)?;
+            let port = port_of(host, "master weave", prefix)?;
+            engine.run(&client, network)?;
+
+            // A restoration begins without a port, and goes on with one that has no addresses.
+            let half_made = format!(
+                "ip link set {port} down group {UNFINISHED_GROUP}
+                 nsenter --net={} ip address flush scope global label 'eth{}*'",
+                engine.netns_of(&web)?,
+                if network == "weave" { "we" } else { "" },
+            );
+            for damage in [format!("ip link del {port}"), half_made] {
+                engine.wait_ping(&client, &web)?;
+                host.kill_daemon()?;
+                host.sh(&damage)?;
+                engine.launch(&[])?;
+                engine.wait_ping(&client, &web)?;
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_veth_that_has_its_identity_but_is_still_on_dockers_bridge_is_adopted() {
+    Plan::mesh(1).test("portback", |lab| {
+        let host = lab.host(1)?;
+        let engine = Engine::start(host)?;
+        engine.launch(&[])?;
+        engine.sh("weave-ctl network create shop")?;
+        engine.run("web", "shop")?;
+        let port = port_of(host, "master weave", "vethwln")?;
+        engine.run("client", "shop")?;
+        engine.wait_ping("client", "web")?;
+
+        let gateway = "$(docker network inspect -f '{{(index .IPAM.Config 0).Gateway}}' shop)";
+        let bridge = format!("$(ip -o address show to {gateway} | cut -d' ' -f2)");
+        host.kill_daemon()?;
+        engine.sh(&format!(
+            "ip link set {port} down; ip link set {port} name veth1234567 master {bridge}"
+        ))?;
+
+        engine.launch(&[])?;
+        engine.wait_ping("client", "web")?;
+        ensure!(!host.log().contains("had been renamed"));
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_endpoint_that_docker_never_heard_of_is_removed() {
+    Plan::mesh(1).test("portstray", |lab| {
+        let host = lab.host(1)?;
+        let engine = Engine::start(host)?;
+        engine.launch(&[])?;
+        let network = engine.sh("docker network inspect -f '{{.Id}}' weave")?;
+        let call = |method: &str, body: serde_json::Value| {
+            engine.sh(&format!(
+                "curl -sf --unix-socket /run/docker/plugins/weavemesh.sock -d '{body}' http://plugin/{method}"
+            ))
+        };
+        let has_port = |id: &str| anyhow::Ok(host.sh("ip link")?.contains(&format!("vethwl{id}")));
+
+        for (id, address) in [("aaaaaaaaa", "10.32.0.71/12"), ("bbbbbbbbb", "10.32.0.72/12")] {
+            let interface = json!({"Address": address, "AddressIPv6": "", "MacAddress": ""});
+            let endpoint =
+                json!({"NetworkID": network.trim(), "EndpointID": id, "Interface": interface});
+            call("NetworkDriver.CreateEndpoint", endpoint)?;
+        }
+        host.kill_daemon()?;
+        engine.launch(&[])?;
+
+        // Docker gives up the address of an endpoint whose creation it saw fail.
+        let pool = "weave-10.32.0.0/12-10.32.0.0/12";
+        let release = json!({"PoolID": pool, "Address": "10.32.0.71"});
+        call("IpamDriver.ReleaseAddress", release)?;
+        ensure!(!has_port("aaaaaaaaa")? && has_port("bbbbbbbbb")?);
+
+        wait_for("the removal of the other port", LIMIT, || {
+            Ok((!has_port("bbbbbbbbb")?).then_some(()))
+        })
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_port_of_the_gateway_bridge_is_down_while_the_kernel_refuses_its_filters() {
     Plan::mesh(1).test("portgw", |lab| {
         let host = lab.host(1)?;

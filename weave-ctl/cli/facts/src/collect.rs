@@ -15,7 +15,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use procfs::process::{LimitValue, Process};
 use weave_api_types::{Connection, Dns, Report};
 use weave_client::Failure;
-use weave_client::client::{DaemonClient, RequestError};
+use weave_client::client::RequestError;
 use weave_client::peers::resolve;
 use weave_client::presence;
 use weave_daemon::store::{self, Store, StoreError};
@@ -55,7 +55,7 @@ pub struct Observations {
 }
 
 pub(super) async fn collect(env: &Env) -> Observations {
-    let (report, answer) = fetch_report(&env.client()).await;
+    let (report, answer) = fetch_report(env).await;
     let lock_holder = DaemonLock::holder(&env.paths.run_dir);
     let root = nix::unistd::geteuid().is_root();
     let no_daemon = lock_holder.is_none() && report.is_none();
@@ -285,8 +285,9 @@ fn port_of(address: &str) -> Option<u16> {
     address.rsplit_once(':')?.1.parse().ok()
 }
 
-async fn fetch_report(client: &DaemonClient) -> (Option<Report>, ControlResponse) {
-    let client = client.clone().without_waiting();
+async fn fetch_report(env: &Env) -> (Option<Report>, ControlResponse) {
+    let had_daemon = DaemonLock::holder(&env.paths.run_dir).is_some();
+    let client = env.client().without_waiting();
     let answer = match tokio::time::timeout(TIMEOUT, client.request_report()).await {
         Err(_) => ControlResponse::Timeout,
         Ok(Err(RequestError::Connect { source, .. }))
@@ -298,6 +299,10 @@ async fn fetch_report(client: &DaemonClient) -> (Option<Report>, ControlResponse
             ControlResponse::NoConnection(error.to_string())
         }
         Ok(Err(error @ RequestError::Impostor { .. })) => ControlResponse::Other(error.to_string()),
+        // The daemon has ended while it was answering.
+        Ok(Err(RequestError::Answer { reason, .. })) if had_daemon => {
+            ControlResponse::NoConnection(reason)
+        }
         Ok(Err(RequestError::Answer { reason, .. })) => ControlResponse::Other(reason),
         Ok(Ok(reply)) if reply.status / 100 != 2 => {
             ControlResponse::Other(format!("the response has HTTP status {}", reply.status))

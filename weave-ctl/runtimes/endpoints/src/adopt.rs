@@ -26,7 +26,7 @@ use weave_types::owner::OwnerId;
 use weave_types::sources::Sources;
 
 use crate::record::{identity, is_runtime_id};
-use crate::{Assigned, Endpoints, EndpointsState, Error, Record, Runtime};
+use crate::{Assigned, Endpoints, EndpointsState, Error, MisnamedPort, Record, Runtime};
 
 impl Endpoints {
     /// Gives each port a record, and passes its labels to network policy if they are missing there.
@@ -37,18 +37,22 @@ impl Endpoints {
         ports.retain(|link| link.is_pair() && is_port(&link.name));
 
         // Delete the ports that the previous daemon was still creating when it exited. If such a
-        // port has a saved record, it is created again later. Docker's veths stay, because Docker
-        // wouldn't replace them.
+        // port has a saved record, it is created again later. Docker's veths stay, unless a record
+        // describes their inside, because Docker wouldn't replace them.
+        let known = state.select(|_| true);
+        let can_restore = |port: &Link| {
+            !docker_veth::is_adopted(&port.name)
+                || known
+                    .iter()
+                    .any(|record| record.has(port) && record.container.may_run())
+        };
         let half_created: Vec<_> = ports
-            .extract_if(.., |port| {
-                port.is_unfinished() && !docker_veth::is_adopted(&port.name)
-            })
+            .extract_if(.., |port| port.is_unfinished() && can_restore(port))
             .collect();
         for port in half_created {
             state.deleter.delete(&port).await?;
         }
 
-        let known = state.select(|_| true);
         let containers = tokio::sync::OnceCell::new();
         let adopted = ports.iter().map(|port| async {
             let record = match known.iter().find(|record| record.has(port)) {
@@ -77,16 +81,23 @@ impl Endpoints {
             }
         }
 
-        // A plugin record without a port means that Docker removed the endpoint through the standby
-        // process. Detach these records, so that their interfaces aren't restored.
-        let detachments: Vec<_> = known
-            .iter()
-            .filter(|record| {
-                record.runtime == Runtime::Plugin && !ports.iter().any(|port| record.has(port))
-            })
-            .filter_map(|record| self.try_lock(record.key()))
-            .map(|slot| slot.detach(None))
-            .collect();
+        // Forget a plugin record without a port if its container has ended, or if its veth has yet
+        // to be adopted. Docker decides about the others.
+        let mut detachments = Vec::new();
+        for record in state.select(|record| record.runtime == Runtime::Plugin) {
+            let port = ports.iter().find(|port| record.has(port));
+            let is_kept = port.is_some()
+                || (record.container.may_run()
+                    && !matches!(
+                        state.misnamed_port(&record).await?,
+                        Some(MisnamedPort::Unmoved)
+                    ));
+            if is_kept {
+                self.doubt(&record, port);
+            } else if let Some(slot) = self.try_lock(record.key()) {
+                detachments.push(slot.detach(None));
+            }
+        }
         for error in join_all(detachments)
             .await
             .into_iter()

@@ -29,6 +29,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 struct MissingContainers {
     earlier: BTreeMap<String, Instant>,
     current: BTreeMap<String, Instant>,
+    /// Whether this daemon has completed a check.
+    has_checked: bool,
 }
 
 impl MissingContainers {
@@ -77,6 +79,7 @@ impl Endpoints {
                 tracing::info!(%error, "cannot check for containers that ended without being detached");
             }
             missing.earlier = std::mem::take(&mut missing.current);
+            missing.has_checked = true;
 
             let vanished = self.0.port_vanished.notified();
             if tokio::time::timeout_at(weave_process::ticks::next(INTERVAL), vanished)
@@ -141,9 +144,9 @@ impl Endpoints {
                 && namespace.open().await?.is_some()
             {
                 let is_due = missing.has_lasted(run, restore_delay(&record));
-                if is_due {
+                if is_due && !self.0.unconfirmed.lock().contains_key(&slot.key) {
                     has_repaired = true;
-                    tokio::spawn(slot.restore(record));
+                    tokio::spawn(slot.restore(record, missing.has_checked));
                 }
                 continue;
             }
@@ -207,16 +210,23 @@ impl EndpointSlot {
         self.store_eventually(None).await;
     }
 
-    async fn restore(self, record: Record) {
+    /// Makes the interface again. Unless it `was_deleted` under this daemon, the previous one may
+    /// simply not have finished it, so no other program is blamed.
+    async fn restore(self, record: Record, was_deleted: bool) {
         let host = self.state.control.host.clone();
-        let fault = format!("{} had lost its interface", record.container.name);
+        let name = record.container.name.clone();
         let request = InterfaceRequest {
             timeout: Some(GRACE),
             ..record.into()
         };
 
-        host.repairs()
-            .add("container", &fault, self.attach(request).await.map(drop));
+        match self.attach(request).await {
+            Ok(_) if !was_deleted => tracing::info!(container = %name, "made a missing interface"),
+            restored => {
+                let fault = format!("{name} had lost its interface");
+                host.repairs().add("container", &fault, restored.map(drop));
+            }
+        }
     }
 
     /// Releases the addresses and names of a vanished container. After a failure the next check

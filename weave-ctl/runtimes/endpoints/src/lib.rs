@@ -20,6 +20,7 @@
 //! | attach | `attach.rs` | validates, gets addresses, plugs in, registers names; undoes all after a failure. The same sequence changes an interface, and restores a deleted one |
 //! | detach | `detach.rs` | removes addresses, and returns when the port no longer accepts them; only then releases them |
 //! | adopt | `adopt.rs` | at the start, makes records for interfaces that have none: those of Weave Net, or after a loss of data |
+//! | confirm | `unconfirmed.rs` | after the start, asks Docker about its interfaces whose port is missing or vacant |
 //! | collect | `collect.rs` | restores an interface whose namespace still exists; otherwise releases its addresses and names after 30 s |
 //! | remember | `past.rs` | keeps the address of an ended container for its successor, and the user's choices for its next run |
 //!
@@ -42,11 +43,13 @@ mod past;
 pub mod reconnect;
 mod record;
 mod secondary;
+mod unconfirmed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 pub use attach::{AttachOutcome, InterfaceRequest, InvalidRequest, WantedAddress};
 use control::ControlPlane;
@@ -60,6 +63,7 @@ use serde_json::Value;
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
 use weave_api_types::Notice;
 use weave_container_net::detach::InterfaceDeleter;
+use weave_container_net::docker_veth;
 use weave_host_net::{bridge, ipv6};
 use weave_netlink::link::Link;
 use weave_netlink::{NetError, Netlink};
@@ -115,6 +119,8 @@ struct EndpointsState {
     records: Mutex<BTreeMap<String, Record>>,
     /// Interfaces whose containers have ended, by their keys.
     past: Mutex<BTreeMap<String, past::PastInterface>>,
+    /// Keys of the interfaces that Docker has yet to confirm, each with the time by which it must.
+    unconfirmed: Mutex<BTreeMap<String, Instant>>,
     /// Locks of the keys that are in use.
     locks: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
     /// Becomes true once all interfaces that existed at startup have records.
@@ -169,6 +175,7 @@ impl Endpoints {
             control,
             records: Mutex::new(records),
             past,
+            unconfirmed: Mutex::default(),
             locks: Mutex::default(),
             is_adopted: watch::Sender::default(),
             port_vanished: Notify::new(),
@@ -276,7 +283,30 @@ impl Endpoints {
     }
 }
 
+/// Device that has the identity of a record's port, but another name.
+enum MisnamedPort {
+    /// Another program has renamed the port.
+    Renamed(Link),
+    /// It is still on Docker's bridge: a daemon has ended between marking and moving it.
+    Unmoved,
+}
+
 impl EndpointsState {
+    async fn misnamed_port(&self, record: &Record) -> Result<Option<MisnamedPort>, NetError> {
+        let links = self.nl.links().await?;
+        let Some(link) = links.into_iter().find(|link| record.had_as_port(link)) else {
+            return Ok(None);
+        };
+
+        let is_unmoved = docker_veth::is_adopted(&record.port)
+            && docker_veth::is_waiting(&self.nl, &link).await?;
+        Ok(Some(if is_unmoved {
+            MisnamedPort::Unmoved
+        } else {
+            MisnamedPort::Renamed(link)
+        }))
+    }
+
     fn select(&self, is_wanted: impl Fn(&Record) -> bool) -> Vec<Record> {
         let all = self.records.lock();
         all.values()
@@ -331,8 +361,7 @@ impl EndpointSlot {
             return Ok(Some(port).filter(|port| record.has(port)));
         }
 
-        let links = nl.links().await?;
-        let Some(renamed) = links.into_iter().find(|link| record.had_as_port(link)) else {
+        let Some(MisnamedPort::Renamed(renamed)) = self.state.misnamed_port(&record).await? else {
             return Ok(None);
         };
 
@@ -364,6 +393,7 @@ impl EndpointSlot {
             return Ok(());
         }
 
+        self.state.unconfirmed.lock().remove(&self.key);
         self.state.control.set_client(&self.key, record.as_ref());
         self.state
             .control

@@ -118,6 +118,9 @@ impl Plugin<Endpoints> {
         let containers = containers::list(self.engine()?, Selection::Running).await?;
         let mut members = members(&containers);
         self.rename_bridged(&mut members);
+        let ports = members.keys().map(|id| plugin_pair::port(id.as_str()));
+        self.backend.confirm_docker_ports(&ports.collect()).await?;
+
         for gone in cut_off.extract_if(.., |id| !members.contains_key(id)) {
             problems::set_notice(gone.as_str(), None);
         }
