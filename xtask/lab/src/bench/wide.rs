@@ -20,8 +20,9 @@ use crate::shell::heading;
 
 const CURL: &str = "curl -sf --unix-socket $WEAVE_RUN_DIR/control.sock http://localhost";
 
-/// Commands that can be repeated as they are. Each uses one route of the API, or a few.
-const COMMANDS: [&str; 22] = [
+/// Commands that can be repeated as they are. Each uses one route of the API, or a few. Those that
+/// form or dissolve a cluster, such as `join` and `revoke`, are left to `bench scale`.
+const COMMANDS: [&str; 38] = [
     "status",
     "status connections",
     "status dns",
@@ -44,10 +45,26 @@ const COMMANDS: [&str; 22] = [
     "policy suggest",
     "dns-lookup web.shop.weave.local",
     "invite",
+    "invite --list",
+    "hosts --grants",
+    "status peers",
+    "status ipam",
+    "status targets",
+    "doctor --fix",
+    "bugreport -",
+    "logs -n 20",
+    "version",
+    "prime",
+    "env",
+    "config",
+    "dns-args",
+    "bridge-ip",
+    "bridge-type",
+    "docker-bridge-ip",
 ];
 
 /// Commands that change something, each with one that undoes the change.
-const CHANGES: [[&str; 2]; 7] = [
+const CHANGES: [[&str; 2]; 10] = [
     ["network create extra", "network rm extra"],
     ["service export 7000 db:80", "service remove 7000"],
     ["service import 7001 db:80", "service remove 7001"],
@@ -61,6 +78,12 @@ const CHANGES: [[&str; 2]; 7] = [
         "dns-remove db -h extra.weave.local",
     ],
     ["expose", "hide"],
+    ["connect 127.0.0.1:9", "forget 127.0.0.1:9"],
+    [
+        "grant $FAR --domain example.test",
+        "grant $FAR --remove --domain example.test",
+    ],
+    ["scope $FAR default", "scope $FAR --all"],
 ];
 
 /// Ways to start a container, with the options of `docker run`.
@@ -120,9 +143,10 @@ fn compare(lab: &Lab, arguments: &Arguments) -> Result<()> {
     for round in 1..=arguments.rounds {
         heading(&format!("Round {round} of {}", arguments.rounds));
         for (job, times) in jobs.iter().zip(&mut times) {
-            for ([engine, _], times) in clusters.iter().zip(times) {
+            for ([near, far], times) in clusters.iter().zip(times) {
+                let script = format!("FAR={}; {}", far.host().peer_name(), job.script);
                 let start = Instant::now();
-                engine.sh(&job.script).with_context(|| job.name.clone())?;
+                near.sh(&script).with_context(|| job.name.clone())?;
                 times.push(start.elapsed().as_secs_f64() * 1e3);
             }
         }
@@ -154,7 +178,7 @@ fn jobs(host: &Host) -> Result<Vec<Job>> {
 
     for command in COMMANDS.iter().chain(CHANGES.as_flattened()) {
         // Status 2 stands for warnings, which `doctor` may have about the lab.
-        let script = format!("weave-ctl {command} || [ $? = 2 ]");
+        let script = format!("weave-ctl {command} >/dev/null || [ $? = 2 ]");
         jobs.push(job(command.replace("$WEAVE_RUN_DIR/", ""), script));
     }
     for (way, command) in STARTS {
