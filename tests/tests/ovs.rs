@@ -305,7 +305,7 @@ fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
         first.weave(&["expose"])?.ok()?;
         first.ping_as_nobody(far.ip)?;
 
-        // A packet above the overlay MTU of 1416 is fragmented, or refused by ICMP if it has the DF
+        // A packet above the overlay MTU of 1408 is fragmented, or refused by ICMP if it has the DF
         // flag (`do`).
         near.container
             .exec(&["ip", "link", "set", "ethwe", "mtu", "3000"])?
@@ -314,7 +314,7 @@ fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
         let refused = ping_size(&near.container, far.ip, 2000, "do")?;
         ensure!(refused.stdout.contains("Frag needed"), "{refused}");
         near.container
-            .exec(&["ip", "link", "set", "ethwe", "mtu", "1416"])?
+            .exec(&["ip", "link", "set", "ethwe", "mtu", "1408"])?
             .ok()?;
 
         // So far, no flow has needed a repair, and no packet was dropped because of a kernel error.

@@ -83,16 +83,19 @@ impl Mtu {
     }
 }
 
-/// Returns the overlay MTU for an underlay MTU, both in bytes. With encryption it leaves room for
-/// the longest headers, those of ESP through NAT. It is a multiple of four, so that ESP needs no
-/// padding. Without encryption, the room for ESP is enough for the longer headers of IPv6, so that
-/// the MTU does not depend on the family.
+/// Returns the overlay MTU for an underlay MTU, both in bytes. It leaves room for the longest
+/// headers, those of ESP through NAT, and is a multiple of four, so that ESP needs no padding.
+///
+/// Without encryption that room suffices for IPv6 too. A larger MTU would even be slower: with 1408,
+/// a write of 64 KiB is one GSO packet of 48 segments and a remainder that waits for the next write.
+/// With 1416 the remainder fills a segment, which is sent alone and halves the speed of `sendfile`.
 fn overlay_mtu(underlay: u32, headers: SleeveHeaders) -> u32 {
-    let overhead = match (headers.sealed, headers.ipv6) {
-        (true, true) => OVERHEAD_IPV6 + ESP_OVERHEAD + UDP_OVERHEAD,
-        (true, false) => OVERHEAD + ESP_OVERHEAD + UDP_OVERHEAD,
-        (false, _) => OVERHEAD + ESP_OVERHEAD,
+    let vxlan = if headers.sealed && headers.ipv6 {
+        OVERHEAD_IPV6
+    } else {
+        OVERHEAD
     };
+    let overhead = vxlan + ESP_OVERHEAD + UDP_OVERHEAD;
     underlay.saturating_sub(overhead) & !3
 }
 
@@ -124,8 +127,8 @@ mod tests {
         for (mut mtu, in_use, chosen) in [
             (auto(9000), 1376, 1376),
             (auto(1400), 1416, 1416),
-            (auto(1500), 1196, 1416),
-            (auto(1500), UNLIMITED, 1416),
+            (auto(1500), 1196, 1408),
+            (auto(1500), UNLIMITED, 1408),
             (Mtu::fixed(1300), 1416, 1300),
         ] {
             mtu.keep(in_use);
@@ -138,14 +141,13 @@ mod tests {
 
     #[test]
     fn the_overlay_mtu_leaves_room_for_the_outer_headers() {
-        assert_eq!(mtu(1500, false, false), 1416);
-        assert_eq!(mtu(1460, false, false), 1376, "Weave Net's default");
-        assert_eq!(mtu(9000, false, false), 8916);
+        assert_eq!(mtu(1500, false, false), 1408);
+        assert_eq!(mtu(9000, false, false), 8908);
         assert_eq!(mtu(0, false, false), 0);
         assert_eq!(mtu(1500, false, true), 1408, "ESP through NAT");
         assert_eq!(mtu(1500, true, true), 1388);
 
-        assert_eq!(mtu(1500, true, false), 1416, "the same over IPv6");
+        assert_eq!(mtu(1500, true, false), 1408, "the same over IPv6");
         assert!(mtu(1500, true, false) + OVERHEAD_IPV6 <= 1500);
         for sealed in [false, true] {
             let headers = SleeveHeaders { ipv6: true, sealed };

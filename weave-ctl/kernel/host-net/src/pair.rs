@@ -15,9 +15,10 @@ use weave_netlink::{Mac, NetError, Netlink};
 use crate::bridge::{MAX_MTU, is_port};
 use crate::weave_link::UNFINISHED_GROUP;
 
-/// Maximum size of a GSO packet from a container, in bytes: the maximum of IPv4 less 64 bytes for
-/// the outer headers, rounded down to a multiple of 64.
-pub const GUEST_GSO_MAX: u32 = 65_408;
+/// Maximum size of a GSO packet from a container, in bytes. It leaves room below 64 KiB for the
+/// outer headers of either family. TCP subtracts up to 321 more, and must still fit 48 segments of
+/// the default MTU.
+pub const GUEST_GSO_MAX: u32 = 65_440;
 /// Prefix of the alternative name that marks a bridge whose new ports are netkit pairs. The
 /// interface index is appended, because names must be unique.
 const ALT_NAME_PREFIX: &str = "weave-with-netkit-ports-";
