@@ -287,7 +287,7 @@ impl Endpoints {
 enum MisnamedPort {
     /// Another program has renamed the port.
     Renamed(Link),
-    /// It is still on Docker's bridge: a daemon has ended between marking and moving it.
+    /// The veth is still on Docker's bridge: a daemon has ended between marking and moving it.
     Unmoved,
 }
 
