@@ -13,7 +13,7 @@ pub struct Arguments {
     /// Sizes of the clusters
     #[arg(long, value_delimiter = ',', default_value = "10,32,50,100,200")]
     hosts: Vec<usize>,
-    /// Containers of each host. With one, 500 hosts need 2 GB, as each host stores the whole
+    /// Containers of each host. With one, 1,000 hosts need 13 GB, as each host stores the whole
     /// cluster
     #[arg(long, default_value_t = 1)]
     containers: usize,
