@@ -98,6 +98,26 @@ fn a_partial_mesh_with_host_keys_recovers_within_a_minute() {
 }
 
 #[test]
+fn the_other_side_of_a_partition_does_not_return_by_gossip() {
+    const HOSTS: usize = 100;
+    let mut world = sparse_cluster(1, HOSTS);
+    world.partition(|node| node % 2);
+
+    let mut known = [HOSTS; HOSTS];
+    let mut returns = 0;
+    for _ in 0..500 {
+        world.run_for(std::time::Duration::from_millis(100));
+        for (host, known) in world.nodes.iter().zip(&mut known) {
+            let before = std::mem::replace(known, host.mesh().peer_count());
+            returns += usize::from(*known > before);
+        }
+    }
+
+    assert_eq!(known, [HOSTS / 2; HOSTS]);
+    assert!(returns < HOSTS, "removed peers came back {returns} times");
+}
+
+#[test]
 fn a_growing_cluster_prunes_its_full_mesh_without_a_failure() {
     let mut world = scale(2, 30).world();
     launch(&mut world, 0..LIMIT);

@@ -9,9 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weave_types::Now;
+use weave_types::name::PeerName;
 
 use super::ConnId;
 use super::core::Mesh;
+use super::gossip::TOPOLOGY;
 use super::queue::QueueItem;
 
 /// Shortest time between two rounds of announcements. Changes within this time are batched.
@@ -66,6 +68,24 @@ impl Mesh {
         changes.extend(keys.map(|key| (key, from)));
     }
 
+    /// Moves the records of peers that are not reachable from `keys` back into the queue, where they
+    /// wait until their peers are reachable or removed. Hosts that have removed the other side of a
+    /// partition would otherwise get it back from a neighbour, and pass it on again and again.
+    fn hold_unreachable(&mut self, channel: &Arc<str>, keys: &mut BTreeMap<u64, Option<ConnId>>) {
+        let reachable = self.peers.reachable(self.connections.admitting);
+        let held: BTreeMap<_, _> = keys
+            .extract_if(.., |key, _| {
+                PeerName::from_u64(*key).is_some_and(|peer| {
+                    !reachable.contains(&peer) && self.peers.get(peer).is_some()
+                })
+            })
+            .collect();
+
+        if !held.is_empty() {
+            self.flooding.changes.insert(Arc::clone(channel), held);
+        }
+    }
+
     /// Announces the changes that are due.
     pub(super) fn announce_changes(&mut self, now: Now) {
         if self.flooding.next_deadline().is_none_or(|at| now < at) {
@@ -80,7 +100,11 @@ impl Mesh {
             .map(|(conn, _)| conn)
             .collect();
 
-        for (channel, keys) in std::mem::take(&mut self.flooding.changes) {
+        for (channel, mut keys) in std::mem::take(&mut self.flooding.changes) {
+            if *channel == *TOPOLOGY {
+                self.hold_unreachable(&channel, &mut keys);
+            }
+
             for &conn in &conns {
                 let changed = keys.iter().filter(|(_, from)| **from != Some(conn));
                 self.queue_reconcile(conn, &channel, |pending| {

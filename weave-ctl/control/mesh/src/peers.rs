@@ -408,12 +408,9 @@ impl TopologyTable {
         kept
     }
 
-    /// Removes every peer that no chain of recorded connections reaches, starting from this peer
-    /// and from `connecting` (wire.md 4.2.6).
-    pub(crate) fn collect_garbage(
-        &mut self,
-        connecting: Option<PeerName>,
-    ) -> (Vec<PeerSummary>, Vec<ClaimEffect>) {
+    /// Returns the peers that a chain of recorded connections reaches, starting from this peer and
+    /// from `connecting`.
+    pub(crate) fn reachable(&self, connecting: Option<PeerName>) -> BTreeSet<PeerName> {
         let mut worklist: Vec<_> = connecting
             .filter(|name| self.table.contains_key(name))
             .into_iter()
@@ -431,6 +428,15 @@ impl TopologyTable {
             }
         }
 
+        reached
+    }
+
+    /// Removes every peer that is not [reachable](Self::reachable) (wire.md 4.2.6).
+    pub(crate) fn collect_garbage(
+        &mut self,
+        connecting: Option<PeerName>,
+    ) -> (Vec<PeerSummary>, Vec<ClaimEffect>) {
+        let reached = self.reachable(connecting);
         let gone = self.table.extract_if(.., |name, _| !reached.contains(name));
         let removed: Vec<PeerSummary> = gone.map(|(_, peer)| peer).collect();
         let mut effects = Vec::new();
