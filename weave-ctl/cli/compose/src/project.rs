@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use weave_docker::container::is_part_of_host;
+use weave_types::paths::is_part_of_host;
 
 use crate::Failure;
 

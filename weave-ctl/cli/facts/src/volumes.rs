@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use weave_docker::container::is_part_of_host;
 use weave_docker::placement::SERVICE_LABEL;
 use weave_docker_client::EngineUrl;
 use weave_docker_client::containers::{self, ContainerSummary, Mount, MountKind, Selection};
 use weave_doctor::facts::ServiceVolume;
+use weave_types::paths::is_part_of_host;
 
 /// Time limit for Docker's answer.
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -119,6 +119,10 @@ pub enum StartRefusal {
          With -f, leave the service out, or add --no-deps"
     )]
     Unplaced(String),
+    #[error(
+        "the service {0:?} is deployed from elsewhere, so this may be an older version. Use 'weave compose up'"
+    )]
+    TakenOver(String),
     #[error("Docker has removed the container's interface while weave was preparing it; try again")]
     Abandoned,
 }

@@ -1,4 +1,4 @@
-//! Directories in which the daemon keeps its files.
+//! Directories in which the daemon keeps its files, and other paths of a host.
 
 use std::path::{Path, PathBuf};
 
@@ -32,4 +32,23 @@ impl Paths {
 #[must_use]
 pub fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
+}
+
+/// Returns whether the source of a bind mount is something that every host has, and not an
+/// application's data.
+#[must_use]
+pub fn is_part_of_host(source: &str) -> bool {
+    let trees = [
+        "/dev",
+        "/proc",
+        "/sys",
+        "/lib/modules",
+        "/etc/localtime",
+        "/etc/timezone",
+    ];
+
+    let path = Path::new(source);
+    source == "/"
+        || path.ends_with("docker.sock")
+        || trees.iter().any(|tree| path.starts_with(tree))
 }

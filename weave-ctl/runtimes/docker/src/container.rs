@@ -13,25 +13,6 @@ use crate::DockerContainer;
 use crate::inspect::NetworkEndpoint;
 pub use crate::lookup::resolve;
 
-/// Returns whether the source of a bind mount is something that every host has, and not an
-/// application's data.
-#[must_use]
-pub fn is_part_of_host(source: &str) -> bool {
-    let trees = [
-        "/dev",
-        "/proc",
-        "/sys",
-        "/lib/modules",
-        "/etc/localtime",
-        "/etc/timezone",
-    ];
-
-    let path = std::path::Path::new(source);
-    source == "/"
-        || path.ends_with("docker.sock")
-        || trees.iter().any(|tree| path.starts_with(tree))
-}
-
 /// Returns the marker link that `weave compose setup` adds to a container. It tells weave that
 /// links to this name refer to a service of the same project. Docker just sees one more alias.
 #[must_use]

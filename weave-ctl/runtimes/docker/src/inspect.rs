@@ -252,10 +252,16 @@ impl From<ContainerDetails<BoundedLabels>> for DockerContainer {
         });
         let stop_signal = config.stop_signal.as_ref().and_then(signal_number);
 
+        // Labels are gossiped, and the hash would let others confirm a guess of the container's secrets.
+        let mut labels = config.labels.0;
+        if let Some(revision) = labels.get_mut(crate::placement::REVISION_LABEL) {
+            revision.clear();
+        }
+
         Self {
             id: details.id,
             name,
-            labels: config.labels.0,
+            labels,
             image_id: details.image_id,
             published,
             netns_path: details.network_settings.sandbox_key,

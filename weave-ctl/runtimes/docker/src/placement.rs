@@ -9,6 +9,7 @@ use std::io;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use weave_containers::StartRefusal;
 use weave_docker_client::networks::{self, NewNetwork};
 use weave_os::file::IfFound as _;
 use weave_process::problems;
@@ -21,6 +22,9 @@ pub const SERVICE_LABEL: &str = "com.docker.compose.service";
 /// `True` for a container of `docker compose run`, and `False` for one of `up`. Images don't get
 /// it.
 pub const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
+
+/// Label of a deployed container, with the hash of everything that went into it.
+pub const REVISION_LABEL: &str = "works.weave.revision";
 
 /// End of the name of a container that runs, but that WeaveDNS leaves out of its service's replicas.
 /// A deployment renames containers to shift traffic between releases, as labels cannot be changed.
@@ -38,6 +42,8 @@ pub struct SavedPlacement {
     /// Directory with the project's files.
     pub directory: PathBuf,
     pub allowed: BTreeSet<String>,
+    /// Services that a deployment has taken over. Only its own containers of them may start.
+    pub taken_over: BTreeSet<String>,
     /// Names and aliases of all services, wherever they run.
     pub names: Vec<String>,
     /// Requests that have created the project's networks in Docker.
@@ -141,17 +147,21 @@ impl DockerContainer {
         project.map_or(Ok(None), |project| SavedPlacement::try_read(project))
     }
 
-    /// Returns the container's service if that is placed elsewhere, or was added to the project
-    /// later. Compose starts such a service if it isn't given the host's file, or that file is out
-    /// of date.
-    pub(crate) fn unplaced_service(&self) -> Option<&String> {
+    /// Returns why the placement keeps the container from starting. Compose starts such a container
+    /// if it isn't given the host's file, or that file is out of date.
+    pub(crate) fn misplacement(&self) -> Option<StartRefusal> {
         // Require this label as proof that Compose started the container. The project and service
         // labels could be inherited from an image that Compose has built.
         self.labels.get(ONE_OFF_LABEL)?;
 
         let placement = SavedPlacement::of(self)?;
-        self.labels
-            .get(SERVICE_LABEL)
-            .filter(|service| !placement.allowed.contains(*service))
+        let service = self.labels.get(SERVICE_LABEL)?;
+
+        if !placement.allowed.contains(service) {
+            return Some(StartRefusal::Unplaced(service.clone()));
+        }
+        let is_outdated =
+            placement.taken_over.contains(service) && !self.labels.contains_key(REVISION_LABEL);
+        is_outdated.then(|| StartRefusal::TakenOver(service.clone()))
     }
 }

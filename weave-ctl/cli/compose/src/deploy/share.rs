@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use weave_docker::container::is_part_of_host;
+use weave_types::paths::is_part_of_host;
 
 use super::data::{DataPlace, ServiceData};
 use super::tree::{Access, ContentHash, resolve};

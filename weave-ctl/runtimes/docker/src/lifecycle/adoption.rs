@@ -298,8 +298,8 @@ impl VethAdoption {
     }
 
     fn objection_to(&self, container: &DockerContainer) -> Option<StartRefusal> {
-        if let Some(service) = container.unplaced_service() {
-            return Some(StartRefusal::Unplaced(service.clone()));
+        if let Some(refusal) = container.misplacement() {
+            return Some(refusal);
         }
 
         if let Some(obstacle) = container.sandbox_obstacle() {

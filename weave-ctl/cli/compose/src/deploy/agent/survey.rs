@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 use weave_api_types::Report;
-use weave_docker::container::is_part_of_host;
+use weave_types::paths::is_part_of_host;
 
 use super::model::Directories;
 use super::{Agent, former};

@@ -1,0 +1,482 @@
+//! Keeps services with their data, and older images away from it.
+
+use std::collections::BTreeSet;
+
+use super::context::{Context, Server};
+use super::holdings::Mounts;
+use crate::Services;
+use crate::data::{DataPlace, DataRecord, MachineId, Presence};
+use crate::image::{Image, repository_of};
+use crate::ledger::Release;
+use crate::refusal::{Loss, LossKind, Refusal};
+use crate::share::{ServiceShare, Share};
+use crate::tree::in_project;
+
+/// The way in which a command leads through the project's history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Direction {
+    Forward,
+    /// The user has asked for an earlier release.
+    Back,
+    /// A release has failed, and nobody can be asked. What can't go back safely stays.
+    Undo,
+}
+
+/// The data of a project, and the release that is about to run on it.
+pub(super) struct DataGuard<'a> {
+    pub context: &'a Context<'a>,
+    pub holdings: &'a [DataRecord],
+    pub direction: Direction,
+    /// Says what the servers that take no part in the command are meant to run.
+    pub release: &'a Release,
+}
+
+impl DataGuard<'_> {
+    /// Fails if the shares would harm data. Changes them for the services that are to stay as they are,
+    /// and returns those.
+    pub fn protect(&self, shares: &mut [Share]) -> Result<Services, Refusal> {
+        let consent = &self.context.request.consent;
+
+        let mut staying = consent.keep.clone();
+        if self.direction == Direction::Undo {
+            staying.extend(self.downgrades(shares));
+            staying.extend(self.losses(shares).into_iter().map(|loss| loss.service));
+        }
+        let kept = staying
+            .into_iter()
+            .filter(|name| self.keep(name, shares))
+            .collect();
+
+        if self.direction == Direction::Undo {
+            // Starting without its data would be worse than not starting.
+            for name in self
+                .losses(shares)
+                .into_iter()
+                .map(|loss| loss.service)
+                .chain(self.downgrades(shares))
+            {
+                for share in shares.iter_mut().filter(|share| share.places(&name)) {
+                    share.left_alone.insert(name.clone());
+                }
+            }
+            return Ok(kept);
+        }
+
+        self.check_moves(shares)?;
+
+        let mut losses = self.losses(shares);
+        losses.retain(|loss| !consent.new_volumes.contains(&loss.service));
+        if !losses.is_empty() {
+            return Err(Refusal::DataLoss(losses));
+        }
+
+        let downgrades = &self.downgrades(shares) - &consent.downgrade;
+        if downgrades.is_empty() {
+            Ok(kept)
+        } else {
+            Err(Refusal::Downgrade(downgrades))
+        }
+    }
+
+    fn records_of<'r>(&'r self, service: &'r str) -> impl Iterator<Item = &'r DataRecord> + Clone {
+        self.holdings
+            .iter()
+            .filter(move |record| record.service == service)
+    }
+
+    /// Returns the services that the shares start and guard, each with its server.
+    fn starting<'s>(&'s self, shares: &'s [Share]) -> impl Iterator<Item = Start<'s>> {
+        self.context
+            .servers
+            .iter()
+            .zip(shares)
+            .flat_map(|(server, share)| {
+                let guarded = share
+                    .managed()
+                    .filter(|(_, service)| !service.definition().ignores_volumes());
+                guarded.map(move |(name, service)| Start {
+                    server,
+                    name,
+                    service,
+                    mounts: Mounts::of(server, service),
+                })
+            })
+    }
+
+    fn is_meant_for(&self, shares: &[Share], machine: &MachineId, service: &str) -> bool {
+        match self.context.server(machine) {
+            Some(server) => shares[server.index].places(service),
+            None => {
+                self.context.is_away(machine)
+                    && self
+                        .release
+                        .servers
+                        .get(machine)
+                        .is_some_and(|record| record.services.contains(service))
+            }
+        }
+    }
+
+    /// A server that is gone cannot say whether it had anything.
+    fn presence(&self, record: &DataRecord) -> Presence {
+        self.context
+            .server(&record.machine)
+            .map_or(Presence::Data, |server| {
+                server.presence(&record.service, &record.place)
+            })
+    }
+
+    /// Refuses the moves that no flag makes safe.
+    fn check_moves(&self, shares: &[Share]) -> Result<(), Refusal> {
+        for start in self.starting(shares) {
+            let left = self
+                .records_of(start.name)
+                .filter(|record| !self.is_meant_for(shares, &record.machine, start.name));
+
+            for record in left.filter(|record| {
+                start.mounts.local.contains(&record.place) && !self.has_had(&start, &record.place)
+            }) {
+                let (service, from) = (start.name.clone(), record.host.clone());
+                if self.context.is_away(&record.machine) {
+                    return Err(Refusal::DataOnAbsentServer {
+                        service,
+                        host: from,
+                    });
+                }
+
+                let is_running = self
+                    .context
+                    .server(&record.machine)
+                    .is_some_and(|holder| holder.runs(start.name));
+                if is_running
+                    && self.presence(record) == Presence::Data
+                    && start.presence(&record.place) == Presence::Data
+                {
+                    return Err(Refusal::OutdatedCopy {
+                        service,
+                        place: record.place.clone(),
+                        from,
+                        to: start.server.host.to_owned(),
+                    });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn losses(&self, shares: &[Share]) -> BTreeSet<Loss> {
+        let starts: Vec<Start<'_>> = self.starting(shares).collect();
+        let mut losses = BTreeSet::new();
+
+        for start in &starts {
+            for record in self.holdings {
+                // A service may have been renamed, so what counts is also who had the place.
+                let is_inherited = !record.place.is_anonymous()
+                    && start.mounts.local.contains(&record.place)
+                    && !self.has_had(start, &record.place);
+
+                if record.service == *start.name || is_inherited {
+                    losses.extend(
+                        self.loss_of(start, record)
+                            .map(|kind| start.loss(&record.place, kind)),
+                    );
+                }
+            }
+
+            for place in start
+                .mounts
+                .local
+                .iter()
+                .filter(|place| !self.has_had(start, place))
+            {
+                losses.extend(
+                    self.unrecorded_loss(start, place, &starts)
+                        .map(|kind| start.loss(place, kind)),
+                );
+            }
+        }
+
+        let explained: Services = losses.iter().map(|loss| loss.service.clone()).collect();
+        for record in self
+            .holdings
+            .iter()
+            .filter(|record| !explained.contains(&record.service))
+        {
+            if self.is_left_behind(record, shares, &starts) {
+                let (service, host, place) = (
+                    record.service.clone(),
+                    record.host.clone(),
+                    record.place.clone(),
+                );
+                losses.insert(Loss {
+                    service,
+                    host,
+                    place,
+                    kind: LossKind::LeftBehind,
+                });
+            }
+        }
+
+        losses
+    }
+
+    /// Returns whether the data at a place on a service's server is the latest.
+    fn has_had(&self, start: &Start<'_>, place: &DataPlace) -> bool {
+        let mut here = self
+            .holdings
+            .iter()
+            .filter(|record| record.place == *place && record.machine == start.server.machine);
+
+        here.any(|record| record.service == *start.name || !place.is_anonymous())
+    }
+
+    fn loss_of(&self, start: &Start<'_>, record: &DataRecord) -> Option<LossKind> {
+        let place = &record.place;
+        let is_here = record.machine == start.server.machine;
+
+        // What an image declares is only known once it is there.
+        let is_unknown = start.service.image.is_future() || start.service.image.name.is_empty();
+        let may_be_implied = matches!(place, DataPlace::Anonymous(target) if is_unknown && !start.mounts.covered.contains(target));
+        let is_mounted = may_be_implied || start.mounts.all.contains(place);
+        let is_local = may_be_implied || start.mounts.local.contains(place);
+
+        match self.presence(record) {
+            Presence::Data if !is_mounted => Some(LossKind::Unmounted),
+            _ if !is_local => None,
+            Presence::Missing if is_here => Some(LossKind::Vanished),
+            Presence::Data if self.has_had(start, place) => None,
+            Presence::Data
+                if self.context.server(&record.machine).is_none()
+                    && !self.context.is_away(&record.machine) =>
+            {
+                Some(LossKind::OnFormer(record.host.clone()))
+            }
+            Presence::Data => Some(LossKind::Elsewhere(record.host.clone())),
+            Presence::Missing | Presence::Unused => None,
+        }
+    }
+
+    /// Judges a place that the service has never had on its server, and that no record has.
+    fn unrecorded_loss(
+        &self,
+        start: &Start<'_>,
+        place: &DataPlace,
+        starts: &[Start<'_>],
+    ) -> Option<LossKind> {
+        if self
+            .holdings
+            .iter()
+            .any(|record| record.place == *place && self.presence(record) == Presence::Data)
+        {
+            return None;
+        }
+
+        let mut replicas = starts
+            .iter()
+            .filter(|other| other.name == start.name && other.server.index != start.server.index);
+        let is_servers_own = matches!(place, DataPlace::Path(path) if in_project(path).is_none());
+        if is_servers_own {
+            return None;
+        }
+        if let Some(other) = replicas.find(|_| !start.has_project_files_at(place)) {
+            return Some(LossKind::Split(other.server.host.to_owned()));
+        }
+
+        // The project may have run before there were any records.
+        let mut others = self
+            .context
+            .servers
+            .iter()
+            .filter(|other| other.index != start.server.index);
+        let holder = others.find(|other| {
+            start.presence(place) != Presence::Data
+                && other.presence(start.name, place) == Presence::Data
+        });
+        holder.map(|other| LossKind::Elsewhere(other.host.to_owned()))
+    }
+
+    /// Returns whether data stays on a server that its service leaves, and would not be found again.
+    fn is_left_behind(&self, record: &DataRecord, shares: &[Share], starts: &[Start<'_>]) -> bool {
+        if self.is_meant_for(shares, &record.machine, &record.service) {
+            return false;
+        }
+
+        let goes_on = starts.iter().any(|start| *start.name == record.service);
+        // A named volume waits for a service that is removed, but nothing leads to an anonymous one.
+        let holder = self.context.server(&record.machine);
+        let is_exempt = || {
+            holder
+                .and_then(|server| server.running_version(&record.service))
+                .is_some_and(|version| version.definition().ignores_volumes())
+        };
+        let is_orphaned = record.place.is_anonymous()
+            && holder.is_some()
+            && self.direction != Direction::Undo
+            && !is_exempt();
+
+        (goes_on || is_orphaned) && self.presence(record) == Presence::Data
+    }
+
+    /// Returns the services that would open data with an older image than has run on it.
+    fn downgrades(&self, shares: &[Share]) -> Services {
+        let mut services = Services::new();
+
+        for start in self.starting(shares) {
+            let image = start.service.named_image();
+
+            for place in &start.mounts.local {
+                let records = self.holdings.iter().filter(|record| record.place == *place);
+                let own = records
+                    .clone()
+                    .filter(|record| record.service == *start.name)
+                    .max_by_key(|record| record.machine == start.server.machine);
+
+                // Without a record of its own, the service may have been renamed, or be a tool of the same make.
+                let related = records.filter(|record| {
+                    let is_same_make = record.image.as_ref().is_some_and(|last| {
+                        repository_of(&last.name) == repository_of(&image.name)
+                    });
+                    own.is_none()
+                        && !place.is_anonymous()
+                        && record.machine == start.server.machine
+                        && is_same_make
+                });
+
+                // An earlier release's image is the older one, unless something shows that it is not.
+                let is_older = |record: &DataRecord| {
+                    record
+                        .is_newer_than(&image)
+                        .unwrap_or(self.direction != Direction::Forward)
+                };
+                if own.into_iter().chain(related).any(is_older)
+                    && start.presence(place) == Presence::Data
+                {
+                    services.insert(start.name.clone());
+                }
+            }
+        }
+
+        services
+    }
+
+    /// Lets a service stay with its data, and on the image that has last run there. Returns whether that
+    /// differs from the shares.
+    fn keep(&self, name: &str, shares: &mut [Share]) -> bool {
+        let has_data = self
+            .records_of(name)
+            .any(|record| self.presence(record) == Presence::Data);
+        let mut is_changed = false;
+
+        for (server, share) in self
+            .context
+            .servers
+            .iter()
+            .zip(shares)
+            .filter(|(_, share)| !share.left_alone.contains(name))
+        {
+            let records: Vec<&DataRecord> = self
+                .records_of(name)
+                .filter(|record| record.machine == server.machine)
+                .collect();
+            let container = server.containers_of(name).next().filter(|_| !has_data);
+            let image = records
+                .iter()
+                .find_map(|record| record.image.clone())
+                .or_else(|| container.map(|container| server.image_of(container)));
+            let wanted = share.services.get(name);
+
+            let version = match (image, self.direction) {
+                (None, Direction::Back | Direction::Undo) if has_data => None,
+                (None, _) => continue,
+                (Some(image), Direction::Forward) => wanted.map(|wanted| ServiceShare {
+                    image: as_in(wanted, image),
+                    ..wanted.clone()
+                }),
+                (Some(image), _) => {
+                    let fits = |version: &&ServiceShare| {
+                        let mounts = Mounts::of(server, version);
+                        version.image.is_same(&image)
+                            && records.iter().all(|record| {
+                                mounts.all.contains(&record.place) || record.place.is_anonymous()
+                            })
+                    };
+                    let running = server.running_version(name);
+                    let kept = server
+                        .shares
+                        .values()
+                        .rev()
+                        .filter_map(|share| share.services.get(name));
+
+                    let version = wanted
+                        .into_iter()
+                        .chain(running)
+                        .chain(kept)
+                        .find(fits)
+                        .or(running)
+                        .or(wanted);
+                    version.map(|version| ServiceShare {
+                        image: as_in(version, image),
+                        is_dormant: false,
+                        ..version.clone()
+                    })
+                }
+            };
+
+            is_changed |= match (&version, wanted) {
+                (Some(version), Some(wanted)) => {
+                    version.model != wanted.model || !version.image.is_same(&wanted.image)
+                }
+                (version, wanted) => version.is_some() != wanted.is_some(),
+            };
+            match version {
+                Some(version) => share.services.insert(name.to_owned(), version),
+                None => share.services.remove(name),
+            };
+        }
+
+        is_changed
+    }
+}
+
+/// Returns an image as a service describes it, if the service has that image.
+fn as_in(service: &ServiceShare, image: Image) -> Image {
+    if service.image.is_same(&image) {
+        service.image.clone()
+    } else {
+        image
+    }
+}
+
+/// A service that is about to run on a server.
+struct Start<'a> {
+    server: &'a Server<'a>,
+    name: &'a String,
+    service: &'a ServiceShare,
+    mounts: Mounts,
+}
+
+impl Start<'_> {
+    fn presence(&self, place: &DataPlace) -> Presence {
+        self.server.presence(self.name, place)
+    }
+
+    fn loss(&self, place: &DataPlace, kind: LossKind) -> Loss {
+        Loss {
+            service: self.name.clone(),
+            host: self.server.host.to_owned(),
+            place: place.clone(),
+            kind,
+        }
+    }
+
+    /// Returns whether the project brings content for a path, which then is the same on all servers.
+    fn has_project_files_at(&self, place: &DataPlace) -> bool {
+        let DataPlace::Path(path) = place else {
+            return false;
+        };
+
+        in_project(path)
+            .and_then(|path| self.service.files.get(&path))
+            .is_some_and(|mount| mount.tree.is_some())
+    }
+}

@@ -1,0 +1,337 @@
+//! Plans the return to an earlier release, from the shares that the servers have kept.
+
+use std::collections::BTreeMap;
+
+use serde_json::json;
+
+use super::checks;
+use super::context::{Context, Server};
+use super::data::{DataGuard, Direction};
+use super::holdings::{Hindsight, holdings};
+use super::images::{Supplies, group_of};
+use super::output::Plan;
+use super::rollout::{Rollout, record_servers};
+use crate::Services;
+use crate::goal::Destination;
+use crate::ledger::{FORMER, Release, ReleaseNumber, ServerRecord};
+use crate::refusal::Refusal;
+use crate::share::{ServiceShare, Share};
+
+pub(super) fn plan_return(
+    context: &Context<'_>,
+    number: Option<ReleaseNumber>,
+) -> Result<Plan, Refusal> {
+    let history = context.history;
+    checks::daemons_answer(context)?;
+    checks::is_own_project(context)?;
+    checks::no_server_is_dropped(context)?;
+
+    let mut release = match (number, history.previous()) {
+        (Some(number), _) | (None, Some(number @ 1..)) => history
+            .kept(number)
+            .cloned()
+            .ok_or(Refusal::NotKept(number))?,
+        (None, Some(FORMER)) => Release::default(),
+        (None, None) => {
+            return Err(Refusal::NoEarlierRelease(
+                context.request.project.name.clone(),
+            ));
+        }
+    };
+
+    let shares: Result<Vec<Share>, Refusal> = context
+        .servers
+        .iter()
+        .map(|server| share_of(context, server, &release))
+        .collect();
+    let shares = shares?;
+    checks::servers_are_connected(context, &shares)?;
+    note_absent_servers(context, &mut release)?;
+
+    let way_back = way_back(context, &[]);
+    plan(
+        context,
+        Destination {
+            release,
+            shares,
+            ailing: Vec::new(),
+        },
+        Direction::Back,
+        way_back,
+    )
+}
+
+pub(super) fn plan_restore(
+    context: &Context<'_>,
+    destination: &Destination,
+) -> Result<Plan, Refusal> {
+    plan(context, destination.clone(), Direction::Undo, None)
+}
+
+fn plan(
+    context: &Context<'_>,
+    mut destination: Destination,
+    direction: Direction,
+    way_back: Option<Destination>,
+) -> Result<Plan, Refusal> {
+    let Destination {
+        release, shares, ..
+    } = &mut destination;
+
+    for (server, share) in context.servers.iter().zip(&mut *shares) {
+        for service in share.services.values_mut() {
+            service.image = server.pinned_image(service);
+        }
+    }
+
+    let hindsight = if direction == Direction::Undo {
+        Hindsight::Awaited
+    } else {
+        Hindsight::Unwatched
+    };
+    let holdings = holdings(context, hindsight, |_| true);
+    let kept = DataGuard {
+        context,
+        holdings: &holdings,
+        direction,
+        release,
+    }
+    .protect(shares)?;
+
+    // A server that was behind returns to what it ran, which says nothing about the release.
+    let behind: Vec<_> = release
+        .servers
+        .iter()
+        .filter(|(_, record)| record.is_behind)
+        .map(|(machine, record)| (machine.clone(), record.clone()))
+        .collect();
+    record_servers(context, release, shares);
+    release.servers.extend(behind);
+
+    if !kept.is_empty() {
+        shares.iter_mut().for_each(|share| share.digest.clear());
+    }
+
+    let listings = BTreeMap::new();
+    let rollout = Rollout {
+        context,
+        direction,
+        destination,
+        way_back,
+        holdings: &holdings,
+        listings: &listings,
+        preparation: Vec::new(),
+        source_server: None,
+    };
+    Ok(Plan {
+        kept,
+        ..rollout.plan(Supplies::default())?
+    })
+}
+
+/// Marks the servers that are left out as behind, and the others as not.
+fn note_absent_servers(context: &Context<'_>, release: &mut Release) -> Result<(), Refusal> {
+    for (machine, record) in context
+        .history
+        .active()
+        .flat_map(|active| &active.servers)
+        .filter(|(machine, _)| context.is_away(machine))
+    {
+        if context.request.without.contains(&record.host) {
+            release
+                .servers
+                .entry(machine.clone())
+                .or_insert_with(|| ServerRecord {
+                    host: record.host.clone(),
+                    ..ServerRecord::default()
+                });
+        }
+    }
+
+    for (machine, record) in &mut release.servers {
+        let is_absent = context.server(machine).is_none();
+        record.is_behind = is_absent && context.request.without.contains(&record.host);
+
+        if is_absent && !record.is_behind && !record.services.is_empty() {
+            return Err(Refusal::OtherMachine {
+                host: record.host.clone(),
+                number: release.number,
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Returns a server's share of a release. If it has missed or lost that, the share is put together from
+/// those of the other servers.
+fn share_of(
+    context: &Context<'_>,
+    server: &Server<'_>,
+    release: &Release,
+) -> Result<Share, Refusal> {
+    let mut share = match server.share_of(release) {
+        Some(share) => share.clone(),
+        None => reconstruct(context, server, release)?,
+    };
+
+    leave_alone(server, &mut share, release.number);
+    Ok(share)
+}
+
+fn reconstruct(
+    context: &Context<'_>,
+    server: &Server<'_>,
+    release: &Release,
+) -> Result<Share, Refusal> {
+    let others: Vec<(&Server<'_>, &Share)> = context
+        .servers
+        .iter()
+        .filter_map(|other| Some((other, other.share_of(release)?)))
+        .collect();
+    let outline = others.first().map_or_else(
+        || json!({"name": context.request.project.name}),
+        |(_, share)| share.outline.clone(),
+    );
+    let mut share = Share {
+        outline,
+        ..Share::default()
+    };
+
+    let lost = |service: &String| Refusal::ShareLost {
+        host: server.host.to_owned(),
+        number: release.number,
+        service: service.clone(),
+    };
+    if release.number == FORMER
+        && let Some(container) = server
+            .containers
+            .iter()
+            .find(|container| container.revision.is_some() && !server.directories.is_in_store)
+    {
+        return Err(lost(&container.service));
+    }
+
+    for name in release
+        .servers
+        .get(&server.machine)
+        .into_iter()
+        .flat_map(|record| &record.services)
+    {
+        let own = server
+            .shares
+            .range(..release.number)
+            .rev()
+            .find_map(|(_, share)| share.services.get(name));
+        let replica = others.iter().find_map(|(other, share)| {
+            share
+                .services
+                .get(name)
+                .filter(|service| group_of(other, service) == group_of(server, service))
+        });
+
+        // What only this server runs can't have changed while it was left out.
+        let service = match (replica, own) {
+            (Some(replica), Some(own)) => ServiceShare {
+                name_suffix: own.name_suffix.clone(),
+                ..replica.clone()
+            },
+            (Some(replica), None) => replica.clone(),
+            (None, Some(own)) if release.is_behind_on(&server.machine) => own.clone(),
+            (None, _) => return Err(lost(name)),
+        };
+        share.services.insert(name.clone(), service);
+    }
+
+    Ok(share)
+}
+
+/// Decides which services a return leaves as they are.
+pub(super) fn leave_alone(server: &Server<'_>, share: &mut Share, number: ReleaseNumber) {
+    // Containers without a revision were never weave's to remove.
+    let foreign = server
+        .containers
+        .iter()
+        .filter(|container| container.revision.is_none());
+    let mut services: Services = foreign
+        .map(|container| container.service.clone())
+        .filter(|name| !share.services.contains_key(name))
+        .collect();
+
+    // An old migration doesn't undo a new one. What was stopped before a takeover goes back if it was replaced.
+    for (name, service) in &share.services {
+        let is_taken_over = number == FORMER
+            && server
+                .containers_of(name)
+                .any(|container| container.revision.is_some());
+
+        if service.is_job || (service.is_dormant && !is_taken_over) {
+            services.insert(name.clone());
+        }
+    }
+    share.left_alone = services;
+}
+
+/// Returns what the servers run now, as the place to return to if the rollout of `targets` fails.
+pub(super) fn way_back(context: &Context<'_>, targets: &[Share]) -> Option<Destination> {
+    let release = context
+        .history
+        .current()
+        .filter(|_| !context.history.is_down)?
+        .clone();
+    let mut shares = Vec::new();
+
+    for server in &context.servers {
+        let mut share = context
+            .current_share(server)
+            .cloned()
+            .unwrap_or_else(|| what_runs(context, server, &release));
+        let unknown = std::mem::take(&mut share.left_alone);
+        leave_alone(server, &mut share, release.number);
+
+        // What the rollout doesn't touch needs no return, and what has no share can't have one.
+        let untouched = targets
+            .get(server.index)
+            .filter(|_| context.history.pending.is_none())
+            .into_iter()
+            .flat_map(|target| &target.left_alone);
+        share.left_alone.extend(untouched.cloned());
+        share.left_alone.extend(
+            unknown
+                .into_iter()
+                .filter(|name| !share.services.contains_key(name)),
+        );
+        shares.push(share);
+    }
+
+    Some(Destination {
+        release,
+        shares,
+        ailing: Vec::new(),
+    })
+}
+
+/// Returns the share that a server's containers make up. It leaves alone those of unknown origin.
+fn what_runs(context: &Context<'_>, server: &Server<'_>, release: &Release) -> Share {
+    let known = server.shares.values().next_back().or_else(|| {
+        context
+            .servers
+            .iter()
+            .find_map(|other| other.share_of(release))
+    });
+    let outline = known.map_or_else(
+        || json!({"name": context.request.project.name}),
+        |share| share.outline.clone(),
+    );
+    let mut share = Share {
+        outline,
+        ..Share::default()
+    };
+
+    for name in server.services() {
+        match server.running_version(&name) {
+            Some(version) => drop(share.services.insert(name, version.clone())),
+            None => drop(share.left_alone.insert(name)),
+        }
+    }
+    share
+}

@@ -1,0 +1,544 @@
+//! Plans the way from what runs to a release whose shares are settled.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::changes::{Comparison, ServiceChange, StartMode, add_restarts};
+use super::context::{Context, Server};
+use super::data::Direction;
+use super::files::FileUpdates;
+use super::holdings::{self, Hindsight};
+use super::images::{Provided, Supplies};
+use super::order::{self, Level};
+use super::output::{Plan, ServerSummary, ServiceSummary};
+use super::steps::{self, ServerChanges};
+use crate::Services;
+use crate::container::Container;
+use crate::data::DataRecord;
+use crate::goal::Destination;
+use crate::health::is_steady;
+use crate::ledger::{Ending, FORMER, Ledger, LogEntry, Release, ReleaseNumber, Verb};
+use crate::manifest::FileChanges;
+use crate::model::FailureAction;
+use crate::refusal::Refusal;
+use crate::share::Share;
+use crate::snapshot::NetworkQuery;
+use crate::step::{Action, Change, Reason, Step, Wave};
+use crate::tree::{ContentHash, Tree};
+
+/// Time for which the latest crash of a container is worth a word.
+const RECENT_CRASH: Duration = Duration::from_mins(10);
+
+type Changes<'a> = BTreeMap<&'a String, ServiceChange<'a>>;
+
+pub(super) struct Rollout<'a> {
+    pub context: &'a Context<'a>,
+    pub direction: Direction,
+    /// Its `ailing` services are those that an undo need not bring back to health.
+    pub destination: Destination,
+    pub way_back: Option<Destination>,
+    pub holdings: &'a [DataRecord],
+    /// Trees that the servers may not have yet.
+    pub listings: &'a BTreeMap<ContentHash, Tree>,
+    /// Further steps of the preparation.
+    pub preparation: Wave,
+    /// The server whose project directory holds the sources themselves.
+    pub source_server: Option<usize>,
+}
+
+/// Returns the networks that a server needs for a share.
+pub(super) fn networks_of(
+    server: &Server<'_>,
+    share: &Share,
+    number: ReleaseNumber,
+) -> NetworkQuery {
+    let left_alone = &share.left_alone & &server.services();
+
+    NetworkQuery {
+        outline: share.outline.clone(),
+        placed: share.services.keys().chain(&left_alone).cloned().collect(),
+        left_alone,
+        is_fenced: !server.directories.is_in_store && number != FORMER,
+    }
+}
+
+impl Rollout<'_> {
+    pub fn plan(mut self, mut supplies: Supplies) -> Result<Plan, Refusal> {
+        let context = self.context;
+        let number = self.destination.release.number;
+        self.adopt_image_ids();
+
+        let servers = || context.servers.iter().zip(&self.destination.shares);
+        let networks: Vec<NetworkQuery> = servers()
+            .map(|(server, share)| networks_of(server, share, number))
+            .collect();
+        let outdated: Vec<_> = context
+            .servers
+            .iter()
+            .zip(&networks)
+            .map(|(server, networks)| server.outdated_networks(networks))
+            .collect();
+
+        self.provide_images(&outdated, &mut supplies)?;
+        let files = self.file_updates()?;
+        let changes = self.changes(&outdated, &files);
+        let levels = order::levels(&changes);
+
+        let mut servers = Vec::new();
+        for (((server, files), networks), outdated_networks) in context
+            .servers
+            .iter()
+            .zip(files)
+            .zip(networks)
+            .zip(&outdated)
+        {
+            servers.push(ServerChanges {
+                fences_directory: networks.is_fenced && self.source_server != Some(server.index),
+                share: &self.destination.shares[server.index],
+                services: &changes[server.index],
+                outdated_networks: outdated_networks.clone(),
+                started: Services::new(),
+                server,
+                files,
+                networks,
+            });
+        }
+
+        let mut plan = Plan {
+            supplies: supplies.into_wave(),
+            clean_up: context.clean(context.history),
+            summaries: servers.iter().map(|own| summarize(own, &levels)).collect(),
+            ..Plan::default()
+        };
+        self.note_crashes();
+
+        if !self.is_settled(&servers) {
+            plan.waves = steps::waves(&mut servers, &levels);
+            self.add_records(&mut plan, &changes);
+            self.add_way_back(&mut plan, &changes);
+        }
+
+        plan.notes = context.notes.take();
+        Ok(plan)
+    }
+
+    /// Engines differ in the ID that they give an image, so a running one keeps its own.
+    fn adopt_image_ids(&mut self) {
+        for (server, share) in self
+            .context
+            .servers
+            .iter()
+            .zip(&mut self.destination.shares)
+        {
+            for (name, service) in share
+                .services
+                .iter_mut()
+                .filter(|(name, _)| !share.left_alone.contains(*name))
+            {
+                let mut containers = server.containers_of(name);
+
+                if let Some(container) =
+                    containers.find(|container| server.image_of(container).is_same(&service.image))
+                {
+                    service.image.id.clone_from(&container.image_id);
+                }
+            }
+        }
+    }
+
+    fn comparison<'c>(
+        &'c self,
+        server: &'c Server<'c>,
+        outdated: &'c [BTreeSet<String>],
+    ) -> Comparison<'c> {
+        Comparison {
+            context: self.context,
+            server,
+            share: &self.destination.shares[server.index],
+            number: self.destination.release.number,
+            direction: self.direction,
+            outdated_networks: &outdated[server.index],
+        }
+    }
+
+    /// Makes sure of the images from which containers are created, and of no others.
+    fn provide_images(
+        &mut self,
+        outdated: &[BTreeSet<String>],
+        supplies: &mut Supplies,
+    ) -> Result<(), Refusal> {
+        for server in &self.context.servers {
+            let changes = self.comparison(server, outdated).changes();
+            let creating = changes
+                .iter()
+                .filter(|(_, own)| own.creates_containers() && !own.service.image.is_future());
+            let names: Vec<String> = creating.map(|(name, _)| (*name).clone()).collect();
+
+            let share = &mut self.destination.shares[server.index];
+            for (name, service) in share
+                .services
+                .iter_mut()
+                .filter(|(name, _)| names.contains(name))
+            {
+                match supplies.provide(
+                    self.context,
+                    server,
+                    &service.named_image(),
+                    service.definition().platform.as_ref(),
+                ) {
+                    Some(Provided::Here(id)) => service.image.id = id,
+                    Some(Provided::Soon) => {}
+                    // The other services can still go back, and the check at the end names this one.
+                    None if self.direction == Direction::Undo => {}
+                    None => {
+                        return Err(Refusal::ImageRemoved {
+                            host: server.host.to_owned(),
+                            service: name.clone(),
+                        });
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn file_updates(&self) -> Result<Vec<Vec<FileChanges>>, Refusal> {
+        let servers = self.context.servers.iter().zip(&self.destination.shares);
+        let always_keeps = self.direction == Direction::Undo;
+
+        servers
+            .map(|(server, share)| {
+                FileUpdates {
+                    context: self.context,
+                    server,
+                    share,
+                    listings: self.listings,
+                    always_keeps,
+                }
+                .plan()
+            })
+            .collect()
+    }
+
+    fn changes<'c>(
+        &'c self,
+        outdated: &'c [BTreeSet<String>],
+        files: &[Vec<FileChanges>],
+    ) -> Vec<Changes<'c>> {
+        let mut changes: Vec<Changes<'c>> = self
+            .context
+            .servers
+            .iter()
+            .map(|server| self.comparison(server, outdated).changes())
+            .collect();
+
+        if self.direction == Direction::Undo {
+            // Dependents only restart again if their dependency really goes back.
+            add_restarts(&mut changes, &Services::new());
+
+            // A service that the failed release has disturbed must be serving again, changed or not.
+            for (changes, ailing) in changes.iter_mut().zip(&self.destination.ailing) {
+                changes
+                    .iter_mut()
+                    .for_each(|(name, own)| own.is_ailing = ailing.contains(*name));
+                changes.retain(|_, own| {
+                    !own.is_ailing || !matches!(own.change, Change::Keep | Change::Start)
+                });
+            }
+            return changes;
+        }
+
+        // A container goes on seeing what was at the path of its mount when it started.
+        for (changes, updates) in changes.iter_mut().zip(files) {
+            for root in updates
+                .iter()
+                .filter(|update| update.replaces_root())
+                .map(|update| &update.root)
+            {
+                let users = changes
+                    .values_mut()
+                    .filter(|own| own.service.files.contains_key(root));
+                users.for_each(|own| {
+                    own.restart(Reason::Changed([crate::tree::spelled(root)].into()))
+                });
+            }
+        }
+
+        add_restarts(&mut changes, &self.context.history.owed_restarts);
+        changes
+    }
+
+    fn note_crashes(&self) {
+        for server in self
+            .context
+            .servers
+            .iter()
+            .filter(|_| self.direction == Direction::Forward)
+        {
+            for container in server
+                .containers
+                .iter()
+                .filter(|container| container.restarts > 0 && container.uptime < RECENT_CRASH)
+            {
+                let (service, host, count) = (&container.service, server.host, container.restarts);
+                self.context.note(format!("NOTE: {service} on {host} has crashed and restarted lately ({count} times in all)."));
+            }
+        }
+    }
+
+    /// Returns whether the servers run the release and know it, so that there is nothing to do.
+    fn is_settled(&self, servers: &[ServerChanges<'_>]) -> bool {
+        let history = self.context.history;
+        let release = &self.destination.release;
+
+        let is_recorded = history.current() == Some(release)
+            && history.pending.is_none()
+            && !history.is_down
+            && history.data == self.holdings;
+        let is_quiet = |own: &ServerChanges<'_>| {
+            let is_in_order = |container: &Container| {
+                own.services.get(&container.service).is_none_or(|change| {
+                    is_steady(container)
+                        && container.name
+                            == change
+                                .service
+                                .container_name(&self.context.request.project.name, container)
+                })
+            };
+
+            own.server.ledger == *history
+                && own.server.share_of(release) == Some(own.share)
+                && own.files.is_empty()
+                && own.leaving().next().is_none()
+                && own
+                    .services
+                    .values()
+                    .all(|change| change.change == Change::Keep && change.leftovers.is_empty())
+                && own.server.containers.iter().all(is_in_order)
+        };
+
+        is_recorded && self.preparation.is_empty() && servers.iter().all(is_quiet)
+    }
+
+    /// Returns the ledger that says what is about to happen.
+    fn begun_ledger(&self, changes: &[Changes<'_>]) -> Ledger {
+        let Context {
+            history, request, ..
+        } = self.context;
+        let release = &self.destination.release;
+
+        let mut ledger = history.next();
+        ledger.begin(release);
+        ledger.claims = holdings::claims(self.context, &self.destination.shares, self.holdings);
+
+        // A claim that this release repeats stays a claim until its container is seen to be ready.
+        let is_open = |claim: &DataRecord| {
+            let is_ready = self
+                .context
+                .server(&claim.machine)
+                .is_some_and(|server| server.containers_of(&claim.service).any(is_steady));
+            !is_ready
+                && ledger.claims.iter().any(|new| {
+                    new.is_about(claim)
+                        && new
+                            .image
+                            .as_ref()
+                            .zip(claim.image.as_ref())
+                            .is_some_and(|(new, old)| new.is_same(old))
+                })
+        };
+        ledger.data = match self.direction {
+            Direction::Undo => self.holdings.to_vec(),
+            _ => holdings::holdings(self.context, Hindsight::Unwatched, |claim| !is_open(claim)),
+        };
+
+        let restarted = changes
+            .iter()
+            .flatten()
+            .filter(|(_, own)| own.change == Change::Restart);
+        ledger.owed_restarts = restarted.map(|(name, _)| (*name).clone()).collect();
+
+        let verb = match self.direction {
+            Direction::Forward => Verb::Up,
+            Direction::Back => Verb::Rollback,
+            Direction::Undo => {
+                ledger.end_log_entry(Ending::Failed);
+                return ledger;
+            }
+        };
+        let (number, commit) = (release.number, release.commit.clone());
+        ledger.add_to_log(LogEntry {
+            number,
+            time: request.now,
+            user: request.user.clone(),
+            commit,
+            verb,
+            ending: Ending::Incomplete,
+        });
+        ledger
+    }
+
+    /// Adds the steps that come before the first change of a container, and those that withdraw them.
+    fn add_records(&self, plan: &mut Plan, changes: &[Changes<'_>]) {
+        let context = self.context;
+        let Destination {
+            release, shares, ..
+        } = &self.destination;
+        let (mut staging, mut saving) = (self.preparation.clone(), Wave::new());
+
+        for ((server, share), changes) in context.servers.iter().zip(shares).zip(changes) {
+            let changing = changes.iter().filter(|(_, own)| own.change != Change::Keep);
+            let action = |step| Action::new(server.index, step, Reason::Bookkeeping);
+
+            if self.direction != Direction::Forward {
+                staging.push(action(Step::FreeReserve));
+            }
+            staging.push(action(Step::Stage {
+                share: share.clone(),
+                services: changing.map(|(name, _)| (*name).clone()).collect(),
+            }));
+            if !release.is_behind_on(&server.machine) {
+                saving.push(action(Step::SaveShare {
+                    number: release.number,
+                    share: share.clone(),
+                }));
+            }
+        }
+
+        let mut ledger = self.begun_ledger(changes);
+        plan.preparation = vec![staging, saving, context.record(&ledger)];
+        plan.retreat = context.record(&Ledger {
+            last_number: ledger.last_number,
+            ..context.history.next().next()
+        });
+
+        ledger.end_log_entry(Ending::Failed);
+        plan.surrender = context.record(&ledger.next());
+        plan.destination = Some(self.destination.clone());
+    }
+
+    fn add_way_back(&self, plan: &mut Plan, changes: &[Changes<'_>]) {
+        if self.direction == Direction::Undo {
+            return persist(plan.preparation.iter_mut().chain(&mut plan.waves).flatten());
+        }
+        let Some(way_back) = &self.way_back else {
+            return;
+        };
+
+        let mut shares = way_back.shares.iter().zip(&self.destination.shares);
+        let is_repair = way_back.release.number == self.destination.release.number
+            && shares.all(|(one, other)| one.is_equivalent(other));
+        if is_repair {
+            // Going back would be the same again. A failure is only reported, unless it has been pending before.
+            if self.context.history.pending.is_none() {
+                persist(plan.waves.iter_mut().flatten());
+            }
+            return;
+        }
+
+        for (server, changes) in self.context.servers.iter().zip(changes) {
+            let has_data = |own: &ServiceChange<'_>| {
+                !holdings::Mounts::of(server, own.service).local.is_empty()
+                    && !own.service.definition().ignores_volumes()
+                    && !own.is_ailing
+            };
+
+            for (name, own) in changes
+                .iter()
+                .filter(|(_, own)| own.change != Change::Keep && has_data(own))
+            {
+                let step = Step::Await([((*name).clone(), own.expectation.clone())].into());
+                plan.settling.push(
+                    Action::new(server.index, step, Reason::Bookkeeping)
+                        .with(FailureAction::Continue),
+                );
+            }
+        }
+
+        let ailing = changes.iter().map(|changes| {
+            changes
+                .iter()
+                .filter(|(_, own)| own.is_ailing)
+                .map(|(name, _)| (*name).clone())
+                .collect()
+        });
+        plan.way_back = Some(Destination {
+            ailing: ailing.collect(),
+            ..way_back.clone()
+        });
+    }
+}
+
+/// Lets a command go on after a service has failed, so that as much as possible runs.
+fn persist<'a>(actions: impl Iterator<Item = &'a mut Action>) {
+    let mut is_switching = false;
+
+    for action in actions {
+        // The old containers of a switch-over must not go if the new ones have failed.
+        match action.step {
+            Step::StartBeside { .. } => is_switching = true,
+            Step::Remove(_) => is_switching = false,
+            _ => {}
+        }
+
+        let is_for_service = matches!(
+            action.step,
+            Step::Start { .. } | Step::Await(_) | Step::WriteFiles(_) | Step::Stage { .. }
+        );
+        if is_for_service && !is_switching {
+            action.on_failure = FailureAction::Continue;
+        }
+    }
+}
+
+fn summarize(own: &ServerChanges<'_>, levels: &[Level<'_>]) -> ServerSummary {
+    let mut services = BTreeMap::new();
+
+    for (name, change) in own.services {
+        let level = levels
+            .iter()
+            .position(|level| level.started.contains(&(own.server.index, *name)));
+        let starts_first = matches!(change.start, StartMode::Beside(_));
+        services.insert(
+            (*name).clone(),
+            ServiceSummary {
+                change: change.change,
+                reason: change.reason.clone(),
+                level,
+                starts_first,
+            },
+        );
+    }
+    for container in own.leaving() {
+        let summary = ServiceSummary {
+            change: Change::Remove,
+            reason: own.reason_to_leave(container),
+            level: None,
+            starts_first: false,
+        };
+        services.insert(container.service.clone(), summary);
+    }
+
+    let empty = own
+        .files
+        .iter()
+        .filter(|update| update.tree.is_none() && update.replaces_root());
+    let empty_directories: BTreeSet<PathBuf> = empty.map(|update| update.root.clone()).collect();
+    ServerSummary {
+        services,
+        replaces_networks: !own.outdated_networks.is_empty(),
+        empty_directories,
+    }
+}
+
+/// Notes in a release what each server that takes part has of it.
+pub(super) fn record_servers(context: &Context<'_>, release: &mut Release, shares: &mut [Share]) {
+    for (server, share) in context.servers.iter().zip(shares) {
+        let record = release.servers.entry(server.machine.clone()).or_default();
+
+        server.host.clone_into(&mut record.host);
+        record.services = share.services.keys().cloned().collect();
+        share.created = Some(release.created);
+    }
+}

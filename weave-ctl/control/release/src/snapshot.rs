@@ -1,0 +1,159 @@
+//! What is known of a server: a [`Survey`], which each command gets, and the [`Findings`] that the
+//! planner has asked for with a [`Query`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::Services;
+use crate::container::Container;
+use crate::data::{DataPlace, MachineId, Presence};
+use crate::directories::Directories;
+use crate::image::Image;
+use crate::ledger::{Ledger, Release, ReleaseNumber};
+use crate::manifest::Scan;
+use crate::share::Share;
+use crate::tree::{ContentHash, Tree};
+
+#[derive(Clone, Debug, Default)]
+pub struct Snapshot {
+    /// Key in `x-weave.hosts`.
+    pub host: String,
+    pub survey: Survey,
+    pub findings: Findings,
+    /// Images that this command has pulled or built there, by name; `None` if the registry had none.
+    pub made: BTreeMap<String, Option<Image>>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Survey {
+    pub machine: MachineId,
+    pub architecture: String,
+    pub cluster: ClusterView,
+    pub containers: Vec<Container>,
+    pub directories: Directories,
+    pub ledger: Ledger,
+    pub shares: BTreeMap<ReleaseNumber, Share>,
+    /// The tree that each path has last received, if containers may write there too.
+    pub installed: BTreeMap<PathBuf, Option<ContentHash>>,
+    /// ID of the image for each hash of a build's inputs.
+    pub builds: BTreeMap<String, String>,
+}
+
+/// What a server's daemon knows of its cluster.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ClusterView {
+    /// Why the daemon can't be used. The other fields, and the server's name, are then unknown.
+    pub problem: Option<String>,
+    /// Members that have not been revoked.
+    pub members: BTreeSet<MachineId>,
+    /// Members that the server is connected to, directly or not.
+    pub reachable: BTreeSet<MachineId>,
+    /// Nicknames of the members on which the project has running containers.
+    pub peers_with_containers: BTreeMap<MachineId, String>,
+}
+
+impl Survey {
+    pub fn containers_of<'a>(
+        &'a self,
+        service: &'a str,
+    ) -> impl Iterator<Item = &'a Container> + Clone {
+        self.containers
+            .iter()
+            .filter(move |container| container.service == service)
+    }
+
+    #[must_use]
+    pub fn runs(&self, service: &str) -> bool {
+        self.containers_of(service)
+            .any(|container| container.state.is_running())
+    }
+
+    /// Returns the services that have containers.
+    #[must_use]
+    pub fn services(&self) -> Services {
+        self.containers
+            .iter()
+            .map(|container| container.service.clone())
+            .collect()
+    }
+
+    /// Returns the server's share of a release, if it has received and kept one.
+    #[must_use]
+    pub fn share_of(&self, release: &Release) -> Option<&Share> {
+        let share = self.shares.get(&release.number);
+
+        share.filter(|share| {
+            share
+                .created
+                .is_none_or(|created| created == release.created)
+        })
+    }
+}
+
+/// Questions for a server. [`Findings`] has a field of the same name for each.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Query {
+    /// Names or IDs.
+    pub images: BTreeSet<String>,
+    pub presence: BTreeSet<DataPlace>,
+    pub listings: BTreeSet<ContentHash>,
+    /// Mounted paths, each with the paths below it that a release has.
+    pub scans: BTreeMap<PathBuf, BTreeSet<PathBuf>>,
+    pub private_files: BTreeSet<PathBuf>,
+    /// Paths that Git may ignore. The deploying machine answers this.
+    pub ignored: BTreeSet<PathBuf>,
+    pub outdated_networks: Option<NetworkQuery>,
+    pub former: bool,
+    pub other_projects: bool,
+    pub volumes: bool,
+}
+
+/// The networks that a server is meant to have.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct NetworkQuery {
+    pub outline: Value,
+    /// Services that belong on the server.
+    pub placed: Services,
+    /// Those of them whose containers must stay as they are.
+    pub left_alone: Services,
+    /// Whether plain Compose is to be kept from using the networks.
+    pub is_fenced: bool,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Findings {
+    pub images: BTreeMap<String, Option<Image>>,
+    pub presence: Vec<(DataPlace, Presence)>,
+    pub listings: BTreeMap<ContentHash, Option<Tree>>,
+    pub scans: BTreeMap<PathBuf, Scan>,
+    /// Hash of each file, if the server has a version of it that no deployment has seen.
+    pub private_files: BTreeMap<PathBuf, Option<ContentHash>>,
+    pub ignored: BTreeMap<PathBuf, bool>,
+    /// Networks that have to be created anew, because their settings differ.
+    pub outdated_networks: Option<BTreeSet<String>>,
+    /// The containers that no deployment has made, as a share; or why their project can't be read.
+    pub former: Option<Result<Share, String>>,
+    /// The latest release of each other project that is not down.
+    pub other_projects: Option<BTreeMap<String, Release>>,
+    /// Volumes that Compose has created for a project of this name.
+    pub volumes: Option<BTreeSet<String>>,
+}
+
+impl Findings {
+    pub fn extend(&mut self, other: Self) {
+        self.images.extend(other.images);
+        self.presence.extend(other.presence);
+        self.listings.extend(other.listings);
+        self.scans.extend(other.scans);
+        self.private_files.extend(other.private_files);
+        self.ignored.extend(other.ignored);
+
+        self.outdated_networks = other.outdated_networks.or(self.outdated_networks.take());
+        self.former = other.former.or(self.former.take());
+        self.other_projects = other.other_projects.or(self.other_projects.take());
+        self.volumes = other.volumes.or(self.volumes.take());
+    }
+}
