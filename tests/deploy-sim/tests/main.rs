@@ -1,0 +1,4 @@
+//! The simulator's tests.
+#![allow(clippy::unwrap_used, clippy::expect_used)]
+
+mod seeds;

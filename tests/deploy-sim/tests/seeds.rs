@@ -1,0 +1,72 @@
+//! Random sequences.
+
+use std::ops::RangeInclusive;
+use std::panic::catch_unwind;
+
+use weave_deploy_sim::report::{Coverage, Trace};
+use weave_deploy_sim::run;
+
+const SEEDS_VARIABLE: &str = "WEAVE_DEPLOY_SEEDS";
+const USUAL_SEEDS: RangeInclusive<u64> = 1..=1000;
+
+/// What the usual seeds must come across, so that they don't pass for lack of trying.
+const EXPECTED: &[(&str, &str)] = &[];
+
+fn chosen_seeds() -> Option<RangeInclusive<u64>> {
+    let text = std::env::var(SEEDS_VARIABLE).ok()?;
+    let (first, last) = text.split_once('-').unwrap_or((&text, &text));
+    let parse = |number: &str| number.parse().expect("the seeds have the form A-B");
+
+    Some(parse(first)..=parse(last))
+}
+
+#[test]
+fn no_sequence_breaks_a_rule_of_deployment() {
+    let mut coverage = Coverage::default();
+    let mut failed = Vec::new();
+
+    for seed in chosen_seeds().unwrap_or(USUAL_SEEDS) {
+        let simulation = catch_unwind(|| run(seed, Trace::default()))
+            .unwrap_or_else(|_| panic!("{SEEDS_VARIABLE}={seed} panics"));
+
+        if let Some(violation) = simulation.oracle.violation() {
+            println!("seed {seed}: {:?}: {}", violation.rule, violation.text);
+            failed.push(seed);
+        }
+        coverage.add(simulation.coverage);
+    }
+
+    if let Some(seed) = failed.first() {
+        let simulation = run(*seed, Trace::kept());
+        panic!(
+            "{} seeds fail. The first is {SEEDS_VARIABLE}={seed}:\n{}{:?}",
+            failed.len(),
+            simulation.trace,
+            simulation.oracle.violation()
+        );
+    }
+
+    println!("{:#?}", coverage.0);
+    for (group, kinds) in EXPECTED.iter().filter(|_| chosen_seeds().is_none()) {
+        for key in kinds
+            .split_whitespace()
+            .map(|kind| format!("{group} {kind}"))
+        {
+            assert!(coverage.0.contains_key(&key), "no seed has the {key}");
+        }
+    }
+}
+
+#[test]
+fn deployments_with_the_same_seed_are_identical() {
+    for seed in 1..=10 {
+        let [one, other] = [(); 2].map(|()| run(seed, Trace::kept()));
+
+        assert_eq!(one.trace, other.trace, "seed {seed}");
+        assert_eq!(
+            one.coverage,
+            run(seed, Trace::default()).coverage,
+            "seed {seed}"
+        );
+    }
+}
