@@ -5,25 +5,36 @@ use std::fmt::{self, Debug, Write};
 
 /// A line for each thing that has happened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Trace(Option<Vec<String>>);
+pub struct Trace {
+    lines: Vec<String>,
+    is_open: bool,
+}
 
 impl Trace {
     /// Returns a trace that keeps its lines. The default one saves the time for writing them.
     #[must_use]
     pub fn kept() -> Self {
-        Self(Some(Vec::new()))
+        Self {
+            lines: Vec::new(),
+            is_open: true,
+        }
     }
 
     pub(crate) fn add(&mut self, line: impl FnOnce() -> String) {
-        if let Some(lines) = &mut self.0 {
-            lines.push(line());
+        if self.is_open {
+            self.lines.push(line());
         }
+    }
+
+    /// Leaves out all that follows.
+    pub(crate) fn close(&mut self) {
+        self.is_open = false;
     }
 }
 
 impl fmt::Display for Trace {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut lines = self.0.iter().flatten();
+        let mut lines = self.lines.iter();
 
         lines.try_for_each(|line| writeln!(formatter, "{line}"))
     }

@@ -90,6 +90,9 @@ impl Simulation {
         let effects = std::mem::take(&mut self.world.effects);
 
         self.oracle.watch(&self.world, &self.project, effects);
+        if self.oracle.violation().is_some() {
+            self.trace.close();
+        }
     }
 
     /// Lets time pass.
@@ -126,6 +129,7 @@ impl Simulation {
         let agents = Agents(RefCell::new(Session {
             simulation: self,
             members,
+            directory: invocation.directory,
             listings,
             hazard,
             lost: BTreeSet::new(),
@@ -141,6 +145,7 @@ impl Simulation {
         self.trace.add(|| format!("  -> {outcome:?}"));
         self.count(invocation, &outcome);
         self.oracle.end(&self.world, &self.project, &outcome);
+        self.watch();
         outcome
     }
 

@@ -16,6 +16,7 @@ use weave_release::step::{Action, Step};
 use weave_release::tree::{ContentHash, Tree};
 
 use crate::incident::Incident;
+use crate::invocation::Directory;
 use crate::oracle::Rule;
 use crate::server::host_name;
 use crate::simulation::{Hazard, Simulation};
@@ -50,6 +51,7 @@ pub struct Session<'a> {
     pub simulation: &'a mut Simulation,
     /// The servers that take part, in the order of the snapshots.
     pub members: Vec<usize>,
+    pub directory: Directory,
     /// The trees that the deploying machine can upload.
     pub listings: BTreeMap<ContentHash, Tree>,
     pub hazard: Option<Hazard>,
@@ -142,7 +144,7 @@ impl Servers for Agents<'_> {
         let server = session.members[position];
 
         match session.pass(server) {
-            Ok(()) => Ok(session.simulation.inspect(server, query)),
+            Ok(()) => Ok(session.simulation.inspect(server, session.directory, query)),
             Err(trouble) => Err(session.fault(position, trouble)),
         }
     }

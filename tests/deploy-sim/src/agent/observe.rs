@@ -10,6 +10,7 @@ use weave_release::snapshot::{ClusterView, Findings, NetworkQuery, Query, Survey
 use weave_release::tree::{ContentHash, in_project};
 
 use crate::config::NETWORK;
+use crate::invocation::Directory;
 use crate::project::NAME;
 use crate::server::{Network, Reach, Server, host_name, machine};
 use crate::simulation::Simulation;
@@ -67,7 +68,7 @@ impl Simulation {
         view
     }
 
-    pub(crate) fn inspect(&self, index: usize, query: &Query) -> Findings {
+    pub(crate) fn inspect(&self, index: usize, directory: Directory, query: &Query) -> Findings {
         let server = &self.world.servers[index];
         let mut findings = Findings::default();
 
@@ -99,7 +100,9 @@ impl Simulation {
         }
 
         let ledger = &server.records.ledger;
-        let release = ledger.latest().filter(|_| !ledger.is_down);
+        let release = ledger
+            .latest()
+            .filter(|_| !ledger.is_down && directory == Directory::RenamedClone);
         let labelled = server.volumes.keys().filter(|name| name.starts_with(NAME));
         Findings {
             outdated_networks: (query.outdated_networks.as_ref())

@@ -381,7 +381,23 @@ impl DataHistory {
             )
         })?;
 
-        let homes = &mut self.lineages.entry(service.clone()).or_default().homes;
+        let Lineage {
+            homes, replicas, ..
+        } = self.lineages.entry(service.clone()).or_default();
+        // A service that goes on running on a server that the command knows nothing of has two sets now.
+        for home in homes
+            .iter()
+            .filter(|home| command.is_some_and(|own| !own.members.contains(&home.0)))
+        {
+            if world.servers[home.0]
+                .containers_of(service)
+                .next()
+                .is_some()
+            {
+                replicas.extend([home.0, server]);
+            }
+        }
+
         match store {
             Some(store) => drop(homes.insert(store)),
             None => homes.retain(|home| home.0 != server),

@@ -101,8 +101,11 @@ struct Command {
     troubles: Vec<Trouble>,
     /// The incident that has struck since it began.
     incident: Option<Incident>,
+    is_settling: bool,
     is_untidy: bool,
     has_begun_to_change: bool,
+    /// The containers that were on their networks when it began.
+    found: BTreeSet<String>,
     /// The containers that its latest surveys have shown.
     surveyed: BTreeMap<usize, BTreeSet<String>>,
 }
@@ -162,10 +165,17 @@ impl Oracle {
             return_after: None,
             troubles: Vec::new(),
             incident: None,
+            is_settling: false,
             is_untidy: false,
+            found: world
+                .containers()
+                .filter(|(_, own)| own.is_attached)
+                .map(|(_, own)| own.id.clone())
+                .collect(),
             has_begun_to_change: false,
             surveyed: BTreeMap::new(),
         };
+        self.releases.note_former(world, &command);
         command.promises = self.promises(world, project, &command);
         self.data.begin(world, &command);
         self.command = Some(command);
@@ -207,7 +217,6 @@ impl Oracle {
 
     pub(crate) fn note_plain_compose(&mut self, world: &World) {
         self.data.adopt(world);
-        self.releases.note_former(world);
     }
 
     pub(crate) fn note_incident(&mut self, server: usize, incident: &Incident) {
@@ -233,6 +242,11 @@ impl Oracle {
             let ids = containers.map(|container| container.id.clone());
 
             command.surveyed.insert(server, ids.collect());
+
+            // The wait before a return is only for seeing how containers end, so it can't fail.
+            if std::mem::take(&mut command.is_settling) {
+                command.troubles.truncate(command.return_after.unwrap_or(0));
+            }
         }
     }
 
@@ -261,7 +275,10 @@ impl Oracle {
                 self.data.note_plan(world, command);
             }
             Event::Begun => {}
-            Event::Returning(..) => command.return_after = Some(command.troubles.len()),
+            Event::Returning(..) => {
+                command.return_after = Some(command.troubles.len());
+                command.is_settling = true;
+            }
             Event::Untidy(_) => command.is_untidy = true,
         }
     }

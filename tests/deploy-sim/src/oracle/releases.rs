@@ -40,6 +40,8 @@ pub(super) struct Deployed {
     pub commit: u32,
     /// For each server and service.
     pub versions: BTreeMap<(usize, String), Version>,
+    /// The IDs of the containers that were serving, each with its service.
+    pub containers: BTreeMap<String, String>,
     /// The servers that took part.
     pub servers: BTreeSet<usize>,
     /// Services of which it says nothing: those that it left alone while they were not in order, and those
@@ -71,22 +73,34 @@ impl Version {
     }
 }
 
-fn versions(world: &World, servers: &[usize]) -> BTreeMap<(usize, String), Version> {
-    let present = world
-        .containers()
-        .filter(|(server, _)| servers.contains(server));
+impl Deployed {
+    /// Returns what a command's servers have now.
+    fn of(world: &World, command: &Command) -> Self {
+        let mut release = Self {
+            servers: command.members.iter().copied().collect(),
+            ..Self::default()
+        };
 
-    present
-        .map(|(server, container)| {
+        for (server, container) in world
+            .containers()
+            .filter(|(server, _)| command.members.contains(server))
+        {
             let replicas = world.servers[server]
                 .containers_of(&container.service)
                 .count();
-            (
+            release.versions.insert(
                 (server, container.service.clone()),
                 Version::of(container, replicas),
-            )
-        })
-        .collect()
+            );
+
+            if container.maker == Maker::Weave && replicas == 1 && container.serves(world.now) {
+                release
+                    .containers
+                    .insert(container.id.clone(), container.service.clone());
+            }
+        }
+        release
+    }
 }
 
 impl ReleaseHistory {
@@ -118,12 +132,26 @@ impl ReleaseHistory {
                 && container.maker == Maker::PlainCompose)
     }
 
-    pub fn note_former(&mut self, world: &World) {
-        self.all.push(Deployed {
-            versions: versions(world, &[0]),
-            servers: (0..world.servers.len()).collect(),
-            ..Deployed::default()
-        });
+    /// Notes what runs before a deployment that its servers take for the first.
+    pub fn note_former(&mut self, world: &World, command: &Command) {
+        let mut ledgers = command
+            .members
+            .iter()
+            .map(|index| &world.servers[*index].records.ledger);
+        if !matches!(command.invocation.verb, Verb::Up(_))
+            || ledgers.any(|ledger| ledger.latest().is_some())
+        {
+            return;
+        }
+
+        let mut release = Deployed::of(world, command);
+        for (_, container) in world.containers() {
+            // What weave has made is known only from records, which are lost.
+            if !container.serves(world.now) || container.revision.is_some() {
+                release.vague.insert(container.service.clone());
+            }
+        }
+        self.all.push(release);
     }
 
     pub fn note_end(
@@ -214,9 +242,7 @@ impl ReleaseHistory {
                 .commit
                 .as_ref()
                 .map_or(0, |commit| commit.time as u32),
-            versions: versions(world, &command.members),
-            servers: command.members.iter().copied().collect(),
-            vague: Services::new(),
+            ..Deployed::of(world, command)
         };
 
         let selection = project.selection(selected);
@@ -402,6 +428,18 @@ impl Arrival<'_> {
     }
 
     fn check_release(&self, release: &Deployed, kept: &Services) -> Finding {
+        for (id, service) in &release.containers {
+            let is_lost = self.command.found.contains(id)
+                && !self.world.containers().any(|(_, own)| own.id == *id);
+            let may_go = self.command.incident.is_some()
+                || kept.contains(service)
+                || (release.vague.contains(service) && release.number != FORMER);
+
+            Rule::NothingUnasked.demand(!is_lost || may_go, || {
+                format!("{service} has lost the container that it had in that release")
+            })?;
+        }
+
         self.compare(release, kept, true)
     }
 

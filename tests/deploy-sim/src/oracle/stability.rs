@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 
 use weave_release::Services;
 use weave_release::command::CommandFailure;
+use weave_release::ledger::FORMER;
+use weave_release::model::FailureAction;
 
 use super::{Command, Finding, Oracle, Rule};
-use crate::config::PASSWORD;
+use crate::config::{PASSWORD, Restart};
 use crate::container::{Container, Maker};
 use crate::invocation::Verb;
 use crate::project::{Project, Service};
@@ -62,10 +64,7 @@ impl Oracle {
             {
                 promises.keep(container);
 
-                // A port may be needed only by the service that has taken it over in the sources.
-                if container.serves(world.now)
-                    && container.config.restart != crate::config::Restart::No
-                {
+                if container.serves(world.now) && container.config.restart != Restart::No {
                     promises.serving.push(container.id.clone());
                 }
             }
@@ -88,7 +87,8 @@ impl Oracle {
             if is_replicated(world, service, &own) && promises.was_settled {
                 promises.available.insert(name.clone());
             }
-            let Some(image) = self.lasting_image(project, command, (name, service), &own) else {
+            let Some(image) = self.lasting_image(world, project, command, (name, service), &own)
+            else {
                 continue;
             };
             promises.images.insert(name.clone(), image.clone());
@@ -98,6 +98,8 @@ impl Oracle {
                 let is_unchanged = container.maker == Maker::Weave
                     && container.config == service.config
                     && container.files == files
+// Only a record says what the umask and the owner of the earlier checkout were.
+&& (files.is_empty() || has_share(world, *server, container))
                     && container.is_attached
                     && service.hosts.contains(server)
                     && world.servers[*server].containers_of(name).count() <= service.replicas
@@ -114,6 +116,7 @@ impl Oracle {
     /// Returns the image that a service's containers have, if nothing asks for another.
     fn lasting_image<'a>(
         &self,
+        world: &World,
         project: &Project,
         command: &Command,
         (name, service): (&str, &Service),
@@ -130,7 +133,13 @@ impl Oracle {
         });
         let mut sharers = project.services.values();
         let is_renewed = match service.build {
-            Some(version) => version != first.image.version,
+            // Only a record says from which sources an image was built.
+            Some(version) => {
+                version != first.image.version
+                    || !own
+                        .iter()
+                        .all(|(server, container)| has_share(world, *server, container))
+            }
             None => {
                 self.has_pulled
                     || sharers.any(|other| other.pulls_always && other.config.image == *image_name)
@@ -194,6 +203,16 @@ impl Oracle {
     }
 }
 
+/// Returns whether a server still has the share from which weave has made a container.
+fn has_share(world: &World, server: usize, container: &Container) -> bool {
+    let mut shares = world.servers[server].records.shares.iter();
+
+    container.revision.is_some()
+        && shares.any(|(number, share)| {
+            *number != FORMER && share.revision(&container.service) == container.revision
+        })
+}
+
 /// Returns whether a service without data or ports stays on several servers, and serves on one.
 fn is_replicated(world: &World, service: &Service, own: &[(usize, &Container)]) -> bool {
     let config = &service.config;
@@ -207,9 +226,8 @@ fn is_replicated(world: &World, service: &Service, own: &[(usize, &Container)]) 
             && world.servers[*server].network != Some(Network::Bridge)
     };
     servers.len() > 1
-        && config.restart != crate::config::Restart::No
-        && (config.flaw.is_none()
-            || config.on_failure != weave_release::model::FailureAction::Continue)
+        && config.restart != Restart::No
+        && (config.flaw.is_none() || config.on_failure != FailureAction::Continue)
         && own.iter().all(is_plain)
         && own.iter().any(|(_, container)| container.serves(world.now))
 }

@@ -36,6 +36,8 @@ pub struct Ledger {
     /// Services that the pending release stops, and that may have to start again.
     pub owed_restarts: Services,
     pub data: Vec<DataRecord>,
+    /// Data that its service has left. It is out of date, but still no older image may open it.
+    pub retired: Vec<DataRecord>,
     /// The records of the pending release's services. Each comes true when its container has run well.
     pub claims: Vec<DataRecord>,
     /// Images that `pull` has fetched for the next deployment, by architecture or platform.
@@ -249,6 +251,15 @@ impl Ledger {
 
         let surplus = self.releases.len().saturating_sub(KEPT_RELEASES);
         self.releases.drain(..surplus);
+    }
+
+    /// Notes where data lies now, and retires the other records.
+    pub fn set_data(&mut self, data: Vec<DataRecord>) {
+        self.retired.append(&mut self.data);
+        self.retired.retain(|old| {
+            !old.place.is_anonymous() && !data.iter().any(|record| record.is_about(old))
+        });
+        self.data = data;
     }
 
     /// Notes that nothing is left of the pending release.

@@ -24,10 +24,10 @@ pub(super) fn plan(
     }
 
     let mut ledger = context.history.next();
-    ledger.data = holdings(context, Hindsight::Awaited, |_| true);
-    ledger
-        .data
-        .retain(|record| ending == Ending::Failed || !is_given_up(context, shares, record));
+    let mut data = holdings(context, Hindsight::Awaited, |_| true);
+    ledger.set_data(data.clone());
+    data.retain(|record| ending == Ending::Failed || !is_given_up(context, shares, record));
+    ledger.set_data(data);
 
     if ending == Ending::Succeeded {
         // A pulled image waits until each service that has its name has been deployed.

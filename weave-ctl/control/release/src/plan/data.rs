@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::context::{Context, Server};
-use super::holdings::Mounts;
+use super::holdings::{Mounts, all_records};
 use crate::Services;
 use crate::data::{DataPlace, DataRecord, MachineId, Presence};
 use crate::image::{Image, repository_of};
@@ -42,7 +42,7 @@ impl DataGuard<'_> {
             staying.extend(self.downgrades(shares));
             staying.extend(self.losses(shares).into_iter().map(|loss| loss.service));
         }
-        let kept = staying
+        let mut kept: Services = staying
             .into_iter()
             .filter(|name| self.keep(name, shares))
             .collect();
@@ -58,6 +58,7 @@ impl DataGuard<'_> {
                 for share in shares.iter_mut().filter(|share| share.places(&name)) {
                     share.left_alone.insert(name.clone());
                 }
+                kept.insert(name);
             }
             return Ok(kept);
         }
@@ -236,7 +237,7 @@ impl DataGuard<'_> {
 
         // What an image declares is only known once it is there.
         let is_unknown = start.service.image.is_future() || start.service.image.name.is_empty();
-        let may_be_implied = matches!(place, DataPlace::Anonymous(target) if is_unknown && !start.mounts.covered.contains(target));
+        let may_be_implied = is_unknown && start.mounts.may_imply(place);
         let is_mounted = may_be_implied || start.mounts.all.contains(place);
         let is_local = may_be_implied || start.mounts.local.contains(place);
 
@@ -325,7 +326,8 @@ impl DataGuard<'_> {
             let image = start.service.named_image();
 
             for place in &start.mounts.local {
-                let records = self.holdings.iter().filter(|record| record.place == *place);
+                let records = all_records(self.context, self.holdings)
+                    .filter(|record| record.place == *place);
                 let own = records
                     .clone()
                     .filter(|record| record.service == *start.name)
@@ -397,7 +399,8 @@ impl DataGuard<'_> {
                         let mounts = Mounts::of(server, version);
                         version.image.is_same(&image)
                             && records.iter().all(|record| {
-                                mounts.all.contains(&record.place) || record.place.is_anonymous()
+                                mounts.all.contains(&record.place)
+                                    || mounts.may_imply(&record.place)
                             })
                     };
                     let running = server.running_version(name);

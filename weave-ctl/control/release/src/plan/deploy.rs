@@ -7,7 +7,7 @@ use super::files::settle_mounts;
 use super::holdings::{Hindsight, holdings};
 use super::images::{self, Supplies};
 use super::output::Plan;
-use super::recall::{leave_alone, way_back};
+use super::recall::{add_what_runs, leave_alone, way_back};
 use super::rollout::{Rollout, record_servers};
 use crate::Services;
 use crate::data::MachineId;
@@ -229,7 +229,14 @@ fn describe(context: &Context<'_>, sources: &Sources, release: &mut Release, sha
             }
         }
         None => {
-            (release.number, release.created) = (history.last_number + 1, request.now);
+            // If the ledger is lost, the shares still hold their numbers.
+            let numbers = context
+                .servers
+                .iter()
+                .flat_map(|server| server.shares.keys());
+            let last_number = numbers.copied().fold(history.last_number, u64::max);
+
+            (release.number, release.created) = (last_number + 1, request.now);
             (release.user, release.commit) = (request.user.clone(), checkout.commit.clone());
             release.settings = history
                 .latest()
@@ -328,6 +335,19 @@ fn before_first_release(
             }
             None => Share::default(),
         };
+
+        // If the records are lost, what ran before includes the containers of releases.
+        let released = server
+            .containers
+            .iter()
+            .filter(|container| container.revision.is_some());
+        add_what_runs(
+            server,
+            &mut share,
+            released
+                .map(|container| container.service.clone())
+                .collect(),
+        );
 
         // Even a server without containers needs to know the networks that it has to give up.
         share.outline = target.outline.clone();

@@ -30,7 +30,7 @@ pub(super) struct Mounts {
     /// Those that are writable, and that each server has for itself.
     pub local: BTreeSet<DataPlace>,
     /// Paths in the container at which something other than an anonymous volume is mounted.
-    pub covered: BTreeSet<String>,
+    covered: BTreeSet<String>,
 }
 
 impl Mounts {
@@ -86,6 +86,11 @@ impl Mounts {
         }
 
         mounts
+    }
+
+    /// Returns whether a place is mounted if the service's image declares it.
+    pub fn may_imply(&self, place: &DataPlace) -> bool {
+        matches!(place, DataPlace::Anonymous(target) if !self.covered.contains(target))
     }
 }
 
@@ -323,6 +328,21 @@ fn new_record(server: &Server<'_>, service: &str, place: DataPlace) -> DataRecor
     }
 }
 
+/// Returns the records of all data, including what services have left.
+pub(super) fn all_records<'a>(
+    context: &Context<'a>,
+    holdings: &'a [DataRecord],
+) -> impl Iterator<Item = &'a DataRecord> + Clone + use<'a> {
+    let history = context.history;
+    let left = history
+        .data
+        .iter()
+        .chain(&history.retired)
+        .filter(|old| !holdings.iter().any(|record| record.is_about(old)));
+
+    holdings.iter().chain(left)
+}
+
 /// Returns the records that the managed services of some shares will have once they have run well.
 pub(super) fn claims(
     context: &Context<'_>,
@@ -337,8 +357,7 @@ pub(super) fn claims(
                 let mut claim = new_record(server, name, place);
 
                 // The history of the data follows a copy of it.
-                let earlier = holdings
-                    .iter()
+                let earlier = all_records(context, holdings)
                     .filter(|record| record.service == *name && record.place == claim.place);
                 if let Some(record) = earlier.max_by_key(|record| record.machine == claim.machine) {
                     (claim.image, claim.superseded) =

@@ -288,10 +288,7 @@ impl<'a> Need<'a> {
                 .into_iter()
                 .flat_map(|share| &share.services);
             let matching = services.filter(move |(name, service)| {
-                let definition = service.definition();
-                is_wanted(name)
-                    && is_same_name(&definition.image, self.name)
-                    && definition.platform.as_ref() == self.platform
+                is_wanted(name) && service.definition().platform.as_ref() == self.platform
             });
             matching.map(|(_, service)| server.pinned_image(service))
         });
@@ -304,12 +301,13 @@ impl<'a> Need<'a> {
                 is_wanted(&container.service)
                     && platform.is_none_or(|platform| platform == self.platform)
             });
-            containers
-                .map(|container| server.image_of(container))
-                .filter(|image| is_same_name(&image.name, self.name))
+            containers.map(|container| server.image_of(container))
         });
 
-        released.chain(running)
+        // An image that a service was told to keep has another name than the service asks for.
+        released
+            .chain(running)
+            .filter(|image| is_same_name(&image.name, self.name))
     }
 
     fn pinned(&self) -> impl Iterator<Item = Image> {

@@ -247,13 +247,15 @@ fn reconstruct(
 
 /// Decides which services a return leaves as they are.
 pub(super) fn leave_alone(server: &Server<'_>, share: &mut Share, number: ReleaseNumber) {
-    // Containers without a revision were never weave's to remove.
+    // Containers without a revision were never weave's to remove. Nor are those that the release has
+    // left alone without knowing their version.
     let foreign = server
         .containers
         .iter()
         .filter(|container| container.revision.is_none());
     let mut services: Services = foreign
         .map(|container| container.service.clone())
+        .chain(std::mem::take(&mut share.left_alone))
         .filter(|name| !share.services.contains_key(name))
         .collect();
 
@@ -285,21 +287,17 @@ pub(super) fn way_back(context: &Context<'_>, targets: &[Share]) -> Option<Desti
             .current_share(server)
             .cloned()
             .unwrap_or_else(|| what_runs(context, server, &release));
-        let unknown = std::mem::take(&mut share.left_alone);
+
         leave_alone(server, &mut share, release.number);
 
-        // What the rollout doesn't touch needs no return, and what has no share can't have one.
+        // What the rollout doesn't touch needs no return.
         let untouched = targets
             .get(server.index)
             .filter(|_| context.history.pending.is_none())
             .into_iter()
             .flat_map(|target| &target.left_alone);
         share.left_alone.extend(untouched.cloned());
-        share.left_alone.extend(
-            unknown
-                .into_iter()
-                .filter(|name| !share.services.contains_key(name)),
-        );
+
         shares.push(share);
     }
 
@@ -310,7 +308,7 @@ pub(super) fn way_back(context: &Context<'_>, targets: &[Share]) -> Option<Desti
     })
 }
 
-/// Returns the share that a server's containers make up. It leaves alone those of unknown origin.
+/// Returns the share that a server's containers make up.
 fn what_runs(context: &Context<'_>, server: &Server<'_>, release: &Release) -> Share {
     let known = server.shares.values().next_back().or_else(|| {
         context
@@ -327,11 +325,20 @@ fn what_runs(context: &Context<'_>, server: &Server<'_>, release: &Release) -> S
         ..Share::default()
     };
 
-    for name in server.services() {
+    add_what_runs(server, &mut share, server.services());
+    share
+}
+
+/// Adds the versions that some services run to a share, which leaves alone those of unknown origin.
+pub(super) fn add_what_runs(server: &Server<'_>, share: &mut Share, services: Services) {
+    for name in services {
         match server.running_version(&name) {
-            Some(version) => drop(share.services.insert(name, version.clone())),
-            None => drop(share.left_alone.insert(name)),
+            Some(version) => {
+                share.services.insert(name, version.clone());
+            }
+            None => {
+                share.left_alone.insert(name);
+            }
         }
     }
-    share
 }

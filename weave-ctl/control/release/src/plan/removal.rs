@@ -72,7 +72,7 @@ pub(super) fn plan(context: &Context<'_>, removal: &Removal) -> Result<Plan, Ref
     if context.history.sequence > 0 {
         let ledger = ledger_after(context, removal, &erased);
         let mut before = context.history.next();
-        before.data = holdings(context, Hindsight::Unwatched, |_| true);
+        before.set_data(holdings(context, Hindsight::Unwatched, |_| true));
         before.claims.clear();
 
         plan.preparation = vec![
@@ -132,7 +132,7 @@ fn own_volumes(context: &Context<'_>, server: &Server<'_>, removal: &Removal) ->
             match mount {
                 WritableMount::Volume(volume) => users.push((volume, &container.service)),
                 WritableMount::Anonymous { name, .. } if concerns(removal, &container.service) => {
-                    drop(anonymous.insert(name.clone()))
+                    anonymous.insert(name.clone());
                 }
                 _ => {}
             }
@@ -176,8 +176,9 @@ fn ledger_after(context: &Context<'_>, removal: &Removal, erased: &[BTreeSet<Str
                     && server.presence(&record.service, &record.place) == Presence::Missing)
         }
     };
-    ledger.data = holdings(context, Hindsight::Unwatched, |_| true);
+    ledger.set_data(holdings(context, Hindsight::Unwatched, |_| true));
     ledger.data.retain(|record| !is_removed(record));
+    ledger.retired.retain(|record| !is_removed(record));
     ledger.claims.clear();
 
     if removal.services.is_empty() {

@@ -80,6 +80,7 @@ impl Rollout<'_> {
             .map(|(server, networks)| server.outdated_networks(networks))
             .collect();
 
+        self.check_networks(&outdated)?;
         self.provide_images(&outdated, &mut supplies)?;
         let files = self.file_updates()?;
         let changes = self.changes(&outdated, &files);
@@ -159,6 +160,29 @@ impl Rollout<'_> {
             number: self.destination.release.number,
             direction: self.direction,
             outdated_networks: &outdated[server.index],
+        }
+    }
+
+    /// Fails if a network has to be replaced under a service that a deployment leaves running.
+    fn check_networks(&self, outdated: &[BTreeSet<String>]) -> Result<(), Refusal> {
+        let mut servers = self
+            .context
+            .servers
+            .iter()
+            .zip(&self.destination.shares)
+            .zip(outdated);
+        let is_in_the_way = servers.any(|((server, share), outdated)| {
+            server.containers.iter().any(|container| {
+                share.left_alone.contains(&container.service)
+                    && container.state.is_running()
+                    && !container.networks.is_disjoint(outdated)
+            })
+        });
+
+        if is_in_the_way && self.direction == Direction::Forward {
+            Err(Refusal::NetworkChanged)
+        } else {
+            Ok(())
         }
     }
 
@@ -348,10 +372,11 @@ impl Rollout<'_> {
                             .is_some_and(|(new, old)| new.is_same(old))
                 })
         };
-        ledger.data = match self.direction {
+        let data = match self.direction {
             Direction::Undo => self.holdings.to_vec(),
             _ => holdings::holdings(self.context, Hindsight::Unwatched, |claim| !is_open(claim)),
         };
+        ledger.set_data(data);
 
         let restarted = changes
             .iter()
@@ -538,7 +563,7 @@ pub(super) fn record_servers(context: &Context<'_>, release: &mut Release, share
         let record = release.servers.entry(server.machine.clone()).or_default();
 
         server.host.clone_into(&mut record.host);
-        record.services = share.services.keys().cloned().collect();
+        record.services = share.placed();
         share.created = Some(release.created);
     }
 }
