@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 
 use weave_client::shell;
+use weave_compose::deploy::{Consent, Target};
 use weave_compose::{
     ProjectSelection, ServiceChoice, Services, SetupRequest, SetupSummary, deploy, setup, undo,
 };
@@ -15,24 +16,26 @@ use crate::{Env, Outcome, note, out};
 /// Run a Docker Compose project on several hosts
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  weave compose up\n  TAG=v2 weave compose up web\n  weave compose rollback\n  weave compose logs -f web\n  weave compose exec db psql\n  weave compose -f compose.yaml -f production.yaml up\n  weave compose setup proxy web"
+    after_help = "Examples:\n  weave compose up\n  TAG=v2 weave compose up web\n  weave compose up --without host2\n  weave compose releases\n  weave compose rollback\n  weave compose logs -f web\n  weave compose exec --host host3 db psql\n  weave compose -f compose.yaml -f production.yaml up\n  weave compose setup proxy web"
 )]
 pub(crate) struct ComposeArgs {
     #[command(subcommand)]
     action: Action,
     #[command(flatten)]
-    project: ProjectArgs,
+    target: TargetArgs,
 }
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
     /// Deploy the project to the hosts in x-weave.hosts over SSH, as one release
     Up(UpArgs),
-    /// Return to the release before the current one
+    /// Return to the release before the current one, or to another that is kept
     Rollback(RollbackArgs),
-    /// Remove the project's containers on all its hosts, and with --volumes its volumes
-    Down(ForwardedArgs),
-    /// Show the release, and list its containers on all hosts
+    /// List what was deployed, when, by whom, from which commit, and how it ended
+    Releases(TargetArgs),
+    /// Remove the project's containers on all its hosts, and with --volumes its volumes and releases
+    Down(DownArgs),
+    /// List the containers of all hosts, and mark what differs from the release
     Ps(ForwardedArgs),
     /// Show the logs of all hosts
     Logs(ForwardedArgs),
@@ -40,11 +43,11 @@ enum Action {
     Restart(ForwardedArgs),
     /// Stop services on all hosts; 'up' starts them again
     Stop(ForwardedArgs),
-    /// Pull the images of services on their hosts
+    /// Pull the images of services on their hosts, for the next 'up'
     Pull(ForwardedArgs),
-    /// Run a command in a service's container, on its first host
+    /// Run a command in a service's container, on a host where it runs or on --host HOST
     Exec(ForwardedArgs),
-    /// Run a command in a new container of a service as it is here, on its first host
+    /// Run a command in a new container of a service as it is here; --host HOST says where
     Run(ForwardedArgs),
     /// Put the project's networks on weave, and choose the services that run on this host
     Setup(SetupArgs),
@@ -83,26 +86,88 @@ struct UpArgs {
     wait: bool,
     #[arg(long, hide = true)]
     remove_orphans: bool,
+    /// Deploy although these variables or env files are now missing or empty
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    unset: Vec<String>,
+    /// Deploy although the checkout lacks the commit that is deployed
+    #[arg(long)]
+    allow_behind: bool,
     #[command(flatten)]
-    volumes: VolumeArgs,
+    data: DataArgs,
     #[command(flatten)]
-    project: ProjectArgs,
+    target: TargetArgs,
 }
 
 #[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  weave compose rollback\n  weave compose rollback 7 --keep db")]
 struct RollbackArgs {
-    /// Give these services their older image, although they have a writable volume
+    /// Release to return to, as 'weave compose releases' lists it
+    #[arg(value_name = "NUMBER")]
+    number: Option<u64>,
+    /// Check the hosts, and only show what would change
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    data: DataArgs,
+    #[command(flatten)]
+    target: TargetArgs,
+}
+
+#[derive(Debug, clap::Args)]
+struct DownArgs {
+    /// Remove only these services
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    /// Also delete their volumes. For the whole project, also delete its releases, with their secrets
+    #[arg(short, long)]
+    volumes: bool,
+    /// Time that a container gets to stop
+    #[arg(short, long, value_name = "SECONDS")]
+    timeout: Option<u32>,
+    /// Also remove images, as 'docker compose down' does
+    #[arg(long, value_name = "TYPE", value_parser = ["local", "all"])]
+    rmi: Option<String>,
+    /// Only show what would be removed
+    #[arg(long)]
+    dry_run: bool,
+    // Accepted and ignored, as for `up`.
+    #[arg(long, hide = true)]
+    remove_orphans: bool,
+    #[command(flatten)]
+    target: TargetArgs,
+}
+
+/// The flags that lift a refusal which protects data.
+#[derive(Debug, clap::Args)]
+struct DataArgs {
+    /// Let these services keep the image and the files that they have on their hosts
+    #[arg(long, value_name = "SERVICE", value_delimiter = ',')]
+    keep: Vec<String>,
+    /// Let an older image open the data of these services
     #[arg(long, value_name = "SERVICE", value_delimiter = ',')]
     downgrade: Vec<String>,
+    /// Replace files that were changed on the hosts, in the mounts of these services
+    #[arg(long, value_name = "SERVICE", value_delimiter = ',')]
+    overwrite: Vec<String>,
     #[command(flatten)]
     volumes: VolumeArgs,
-    #[command(flatten)]
-    project: ProjectArgs,
+}
+
+impl DataArgs {
+    fn consent(self) -> Consent {
+        Consent {
+            new_volumes: self.volumes.services(),
+            keep: self.keep.into_iter().collect(),
+            downgrade: self.downgrade.into_iter().collect(),
+            overwrite: self.overwrite.into_iter().collect(),
+            ..Consent::default()
+        }
+    }
 }
 
 #[derive(Debug, clap::Args)]
 struct ForwardedArgs {
-    /// Options and services, as for 'docker compose'
+    /// Options and services, as for 'docker compose'; and --without HOST to leave out a host that is down
     #[arg(
         value_name = "ARGUMENT",
         trailing_var_arg = true,
@@ -111,9 +176,26 @@ struct ForwardedArgs {
     arguments: Vec<String>,
 }
 
-impl ForwardedArgs {
-    async fn forward(&self, command: &str, project: ProjectArgs) -> Outcome {
-        deploy::forward(&project.selection(), command, &self.arguments).await
+// Like those of the project, this option is accepted both before the action and after it.
+#[derive(Debug, Default, clap::Args)]
+struct TargetArgs {
+    /// Leave out hosts that are down; the next 'up' with them brings them up to date
+    #[arg(long, value_name = "HOST", value_delimiter = ',')]
+    without: Vec<String>,
+    #[command(flatten)]
+    project: ProjectArgs,
+}
+
+impl TargetArgs {
+    fn followed_by(self, after: Self) -> Target {
+        Target {
+            project: self.project.followed_by(after.project),
+            without: [self.without, after.without].concat(),
+        }
+    }
+
+    fn alone(self) -> Target {
+        self.followed_by(Self::default())
     }
 }
 
@@ -191,10 +273,6 @@ struct ProjectArgs {
 }
 
 impl ProjectArgs {
-    fn selection(self) -> ProjectSelection {
-        self.followed_by(Self::default())
-    }
-
     fn followed_by(self, after: Self) -> ProjectSelection {
         ProjectSelection {
             files: [self.file, after.file].concat(),
@@ -208,29 +286,55 @@ impl ProjectArgs {
 }
 
 pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
+    let before = args.target;
+
     match args.action {
         Action::Up(after) => {
+            let consent = Consent {
+                unset: after.unset.into_iter().collect(),
+                allows_behind: after.allow_behind,
+                ..after.data.consent()
+            };
             let request = deploy::UpRequest {
                 services: after.services,
-                new_volumes: after.volumes.services(),
+                consent,
                 rebuilds: after.build,
                 is_dry_run: after.dry_run,
             };
-            deploy::up(&args.project.followed_by(after.project), &request).await?;
+            deploy::up(&before.followed_by(after.target), &request).await?;
         }
         Action::Rollback(after) => {
-            let downgraded = after.downgrade.into_iter().collect();
-            let selection = args.project.followed_by(after.project);
-            deploy::rollback(&selection, &after.volumes.services(), &downgraded).await?;
+            deploy::rollback(
+                &before.followed_by(after.target),
+                after.number,
+                &after.data.consent(),
+                after.dry_run,
+            )
+            .await?
         }
-        Action::Down(after) => after.forward("down", args.project).await?,
-        Action::Ps(after) => after.forward("ps", args.project).await?,
-        Action::Logs(after) => after.forward("logs", args.project).await?,
-        Action::Restart(after) => after.forward("restart", args.project).await?,
-        Action::Stop(after) => after.forward("stop", args.project).await?,
-        Action::Exec(after) => after.forward("exec", args.project).await?,
-        Action::Pull(after) => deploy::pull(&args.project.selection(), &after.arguments).await?,
-        Action::Run(after) => deploy::run(&args.project.selection(), &after.arguments).await?,
+        Action::Releases(after) => deploy::releases(&before.followed_by(after)).await?,
+        Action::Down(after) => {
+            let timeout = after.timeout.map(|seconds| format!("--timeout={seconds}"));
+            let request = deploy::DownRequest {
+                services: after.services.into_iter().collect(),
+                has_volumes: after.volumes,
+                options: timeout
+                    .into_iter()
+                    .chain(after.rmi.map(|kind| format!("--rmi={kind}")))
+                    .collect(),
+                is_dry_run: after.dry_run,
+            };
+            deploy::down(&before.followed_by(after.target), &request).await?;
+        }
+        Action::Ps(after) => deploy::ps(&before.alone(), &after.arguments).await?,
+        Action::Logs(after) => deploy::forward(&before.alone(), "logs", &after.arguments).await?,
+        Action::Restart(after) => {
+            deploy::forward(&before.alone(), "restart", &after.arguments).await?
+        }
+        Action::Stop(after) => deploy::forward(&before.alone(), "stop", &after.arguments).await?,
+        Action::Exec(after) => deploy::forward(&before.alone(), "exec", &after.arguments).await?,
+        Action::Pull(after) => deploy::pull(&before.alone(), &after.arguments).await?,
+        Action::Run(after) => deploy::run(&before.alone(), &after.arguments).await?,
         Action::Serve { project, command } => {
             deploy::serve(&project, command.as_deref(), env).await?
         }
@@ -242,14 +346,14 @@ pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
         Action::Check { project } => weave_compose::check_networks(&project).await?,
         Action::Setup(after) => {
             let request = after.request();
-            let done = setup(&args.project.followed_by(after.project), request, env).await?;
+            let done = setup(&before.project.followed_by(after.project), request, env).await?;
             for warning in &done.warnings {
                 note(&format!("WARNING: {warning}"));
             }
             out(&describe(&done));
         }
         Action::Undo(after) => {
-            let removed = undo(&args.project.followed_by(after), env).await?;
+            let removed = undo(&before.project.followed_by(after), env).await?;
             if removed.is_empty() {
                 out("The project has no file of weave, so there is nothing to undo.\n");
             } else {

@@ -28,5 +28,7 @@ pub(super) async fn reset(args: &ResetArgs, env: &Env) -> Outcome {
         force: args.force,
         asks_first: !args.yes && io::stdin().is_terminal() && io::stderr().is_terminal(),
     };
-    reset::reset(&settings, env).await
+    reset::reset(&settings, env).await?;
+
+    weave_compose::deploy::forget_secrets()
 }

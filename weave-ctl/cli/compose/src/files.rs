@@ -303,6 +303,13 @@ impl ComposeFiles {
         Ok(())
     }
 
+    /// Returns whether the main file lies in a directory, rather than above it.
+    pub fn is_in(&self, directory: &Path) -> bool {
+        self.sources
+            .first()
+            .is_some_and(|main| is_same(&main.with_file_name("."), directory))
+    }
+
     /// Returns whether running Compose without `-f` would select this project, or no project at
     /// all.
     pub fn is_default_project(&self, selection: &ProjectSelection) -> bool {

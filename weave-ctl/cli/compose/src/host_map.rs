@@ -116,7 +116,7 @@ impl HostMap {
 
 /// Rejects a host name that a shell could split into several words, or that a program could mistake
 /// for an option. This matters because host names appear in commands that weave suggests.
-fn check_destination(host: &str) -> Outcome {
+pub(crate) fn check_destination(host: &str) -> Outcome {
     let is_plain = host
         .chars()
         .all(|c| c.is_ascii_alphanumeric() || "-_.@:/".contains(c));

@@ -62,6 +62,7 @@ pub(crate) async fn describe_host(report: &Report) -> Result<HostNetworking, Fai
         driver: plugin.driver_name.clone(),
         subnets,
         space,
+        fences: false,
         docker_networks: engine::networks(&[&plugin.driver_name, &plugin.mesh_driver_name]).await?,
     })
 }

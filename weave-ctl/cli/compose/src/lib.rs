@@ -34,8 +34,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use sha2::{Digest as _, Sha256};
 use weave_client::{Env, Failure, Outcome, shell};
+use weave_release::text::checksum;
 
 pub use self::files::EnvFileSettings;
 pub use self::guard::check_networks;
@@ -102,11 +102,6 @@ impl ProjectSelection {
 
         words.join(" ")
     }
-}
-
-/// Returns a short hash of `text`, which lets a later run detect changes.
-fn checksum(text: &str) -> String {
-    data_encoding::HEXLOWER.encode(&Sha256::digest(text.as_bytes())[..8])
 }
 
 /// Reads a text file of a project. The project may be untrusted and the file a link to a device or

@@ -26,7 +26,10 @@ pub(crate) const SETTINGS_LABEL: &str = "works.weave.compose-settings";
 pub(crate) const OWNER_LABEL: &str = "works.weave.compose-project";
 /// Label by which Compose recognises a project's network. Its value is the network's key in the
 /// Compose file.
-const KEY_LABEL: &str = "com.docker.compose.network";
+pub(crate) const KEY_LABEL: &str = "com.docker.compose.network";
+/// Value of that label in a project that was taken over. Plain Compose refuses a network with the wrong
+/// key before it touches a container, and quotes the value.
+pub(crate) const FENCE: &str = "this project is deployed with: weave compose up";
 /// Network and IPAM drivers that weave replaces with a bridge and its own IPAM driver. Networks
 /// with any other driver are left alone.
 const REPLACED_DRIVERS: [&str; 6] = ["", "default", BRIDGE, "overlay", "weave", "weavemesh"];
@@ -42,6 +45,8 @@ pub(crate) struct HostNetworking {
     pub subnets: Vec<(String, Cidr)>,
     /// An empty table of networks, used only to check which subnets a network may have.
     pub space: network::Networks,
+    /// Whether new networks get the label [`FENCE`].
+    pub fences: bool,
     /// The engine's networks, by name.
     pub docker_networks: BTreeMap<String, DockerNetwork>,
 }
@@ -53,6 +58,8 @@ pub(crate) struct DockerNetwork {
     /// Whether one of weave's IPAM drivers allocates its addresses.
     pub is_on_weave: bool,
     pub is_internal: bool,
+    /// Whether it has the label [`FENCE`].
+    pub is_fenced: bool,
     /// First IPv4 subnet.
     pub subnet: Option<Cidr>,
     pub gateway: Option<Ipv4Addr>,
@@ -368,10 +375,11 @@ impl PlannedNetwork {
             });
         }
 
+        let key = if host.fences { FENCE } else { &self.key };
         request.labels.clone_from(&self.definition.labels);
         request.labels.extend([
             (OWNER_LABEL.to_owned(), project.name.clone()),
-            (KEY_LABEL.to_owned(), self.key.clone()),
+            (KEY_LABEL.to_owned(), key.to_owned()),
             (SETTINGS_LABEL.to_owned(), self.settings()),
         ]);
 

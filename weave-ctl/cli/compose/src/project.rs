@@ -9,13 +9,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weave_types::paths::is_part_of_host;
 
+pub use weave_release::Services;
+use weave_release::model::{Dependency, StartCondition, Volume};
+pub(crate) use weave_release::text::{escape, join, quoted, unescape};
+
 use crate::Failure;
 
 /// Key of the network that services join if they list no networks.
 const DEFAULT: &str = "default";
-
-/// Names of services.
-pub type Services = BTreeSet<String>;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -30,48 +31,12 @@ pub(crate) struct Project {
     pub document: Value,
 }
 
-/// Entry of `depends_on`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Dependency {
-    pub condition: StartCondition,
-    /// Whether the dependent service restarts when its dependency is replaced.
-    pub restart: bool,
-}
-
-/// State that a dependency must reach before the dependent service starts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum StartCondition {
-    #[default]
-    #[serde(rename = "service_started")]
-    Started,
-    #[serde(rename = "service_healthy")]
-    Healthy,
-    #[serde(rename = "service_completed_successfully")]
-    Completed,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Volume {
-    driver: String,
-    driver_opts: BTreeMap<String, String>,
-}
-
-impl Volume {
-    /// Returns whether the volume is network storage, so that all hosts see the same data.
-    pub fn is_shared_storage(&self) -> bool {
-        let file_system = self.driver_opts.get("type").map_or("", String::as_str);
-        !matches!(self.driver.as_str(), "" | "local")
-            || ["nfs", "nfs4", "cifs", "ceph"].contains(&file_system)
-    }
-}
-
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Service {
     pub image: String,
     pub build: Option<Value>,
+    pub pull_policy: Option<String>,
     /// Set if the service is a program that Compose runs, and has no container.
     pub provider: Option<Value>,
     pub container_name: String,
@@ -196,17 +161,6 @@ pub(crate) struct Ipam {
     pub driver: String,
     /// Objects with `subnet`, `gateway`, `ip_range` and `aux_addresses`.
     pub config: Vec<Value>,
-}
-
-/// Returns the text that a string of a model stands for. Compose doubles each `$`, so that it can
-/// read its own output.
-pub(crate) fn unescape(text: &str) -> String {
-    text.replace("$$", "$")
-}
-
-/// Returns the string of a model that stands for a text.
-pub(crate) fn escape(text: &str) -> String {
-    text.replace('$', "$$")
 }
 
 impl Project {
@@ -338,29 +292,4 @@ impl Project {
     fn is_shared_volume(&self, name: &str) -> bool {
         matches!(self.volumes.get(name), Some(Some(volume)) if volume.is_shared_storage())
     }
-}
-
-/// Formats a name from the project for use in a message. Anything but a single word is quoted and
-/// truncated, so that a malicious project cannot imitate weave's own advice.
-pub(crate) fn quoted(name: &str) -> String {
-    const MAX_CHARACTERS: usize = 80;
-
-    if name
-        .chars()
-        .all(|c| c.is_alphanumeric() || "-_./:@".contains(c))
-    {
-        return name.to_owned();
-    }
-
-    format!(
-        "{:?}",
-        name.chars().take(MAX_CHARACTERS).collect::<String>()
-    )
-}
-
-/// Joins names for a message.
-pub(crate) fn join<'a>(names: impl IntoIterator<Item = &'a String>, separator: &str) -> String {
-    let names: Vec<_> = names.into_iter().map(String::as_str).collect();
-
-    names.join(separator)
 }

@@ -151,6 +151,7 @@ impl ProjectInspection {
 
         let record = SavedProject {
             placement: SavedPlacement {
+                taken_over: Services::new(),
                 directory,
                 allowed: &project.service_names() - &placement.excluded,
                 names: project.dns_names(),
@@ -455,7 +456,10 @@ async fn volumes_with_data(
     placement: &Placement,
     directory: &Path,
 ) -> Result<BTreeSet<String>, Failure> {
-    let mut found = engine::volumes(&project.name).await?;
+    let mut found: BTreeSet<String> = engine::volumes(&project.name)
+        .await?
+        .into_values()
+        .collect();
 
     for source in placement.volumes.values().flatten() {
         if !project.volumes.contains_key(source)
@@ -511,7 +515,7 @@ async fn read_history(
     let containers = engine::containers(&project.name).await?;
     history.traces_here = containers
         .into_iter()
-        .map(|container| container.service)
+        .map(|container| container.facts.service)
         .collect();
 
     Ok(history)

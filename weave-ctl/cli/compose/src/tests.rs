@@ -36,6 +36,7 @@ fn bridge(name: &str, is_on_weave: bool) -> (String, DockerNetwork) {
 
 fn host() -> HostNetworking {
     HostNetworking {
+        fences: false,
         driver: "weave".to_owned(),
         subnets: vec![("other".to_owned(), "10.47.252.0/22".parse().unwrap())],
         space: network::Networks::new("10.40.0.0/13".parse().ok(), None, Vec::new())

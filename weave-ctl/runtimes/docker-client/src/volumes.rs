@@ -10,6 +10,7 @@ use crate::{DockerError, EngineUrl, Filter, Labels};
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Volume {
+    pub name: String,
     #[serde(deserialize_with = "nullable")]
     pub labels: Labels,
 }

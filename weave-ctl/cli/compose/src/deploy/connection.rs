@@ -1,24 +1,29 @@
 //! Starts the agent on a server through the system's `ssh`, and talks to it.
 
 use std::io;
-use std::process::Stdio;
+use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use tokio::io::BufReader;
-use tokio::process::{Child, ChildStdin, ChildStdout, Command};
-use tokio::sync::mpsc;
+use tokio::net::unix::pipe;
+use tokio::process::{Child, Command};
 
-use super::frames::{Frame, HEARTBEAT_INTERVAL, skip_to_greeting};
+use super::disk::is_this_machine;
+use super::frames::{Frame, skip_to_greeting};
+use super::link::Link;
 use super::protocol::{Request, Response};
-use crate::host_map::short_name;
 use crate::{Failure, Outcome};
 
 /// Exit status of `ssh` if it cannot connect, or loses the connection.
 const SSH_FAILED: i32 = 255;
 /// Exit status of a shell that cannot find a program.
 const NOT_FOUND: i32 = 127;
-/// Number of frames that may wait for the network.
-const QUEUE_LENGTH: usize = 4;
+/// Time in which a server's sshd must answer.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(7);
+/// Time for a whole login at which nobody has to type. It ends the wait on a shared connection that is dead.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time in which `ssh` reports its exit status once its output has ended.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How `ssh` may use the user's terminal.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,26 +51,19 @@ pub(super) fn agent_command(host: &str, words: &[&str], terminal: TerminalUse) -
 
     let mut command = Command::new("ssh");
     command.args(match terminal {
-        TerminalUse::Session => &["-qt"][..],
-        TerminalUse::Prompts => &["-T"],
-        TerminalUse::Silent => &["-qT", "-o", "BatchMode=yes"],
+        TerminalUse::Session => &["-qt", "-o", "ServerAliveInterval=15"][..],
+        TerminalUse::Prompts => &["-T", "-o", "ServerAliveInterval=2"],
+        TerminalUse::Silent => &["-qT", "-o", "ServerAliveInterval=2", "-o", "BatchMode=yes"],
     });
-    command.args(["-o", "ServerAliveInterval=15", "--", host, "weave-ctl"]);
-    command.args(agent).args(words);
+    command
+        .arg("-o")
+        .arg(format!("ConnectTimeout={}", CONNECT_TIMEOUT.as_secs()));
+    command
+        .args(["-o", "ServerAliveCountMax=4", "--", host, "weave-ctl"])
+        .args(agent)
+        .args(words);
 
     command
-}
-
-/// Returns whether `host` is this machine's full or short hostname. A destination with a user or
-/// another domain may be a different machine with the same short name, so it is reached through
-/// `ssh`.
-pub(super) fn is_this_machine(host: &str) -> bool {
-    let Ok(hostname) = nix::unistd::gethostname() else {
-        return false;
-    };
-    let hostname = hostname.to_string_lossy();
-
-    host.eq_ignore_ascii_case(&hostname) || host.eq_ignore_ascii_case(short_name(&hostname))
 }
 
 pub(super) fn cannot_start(error: io::Error) -> Failure {
@@ -75,13 +73,11 @@ pub(super) fn cannot_start(error: io::Error) -> Failure {
 /// Explains the exit status of an agent that has ended without an answer.
 pub(super) fn explain_end(host: &str, status: Option<i32>) -> Failure {
     match status {
-        Some(SSH_FAILED) | None => {
-            failure!("{host}: the connection has failed. Check that 'ssh {host}' works.")
-        }
-        Some(NOT_FOUND) => failure!("{host}: weave is not installed there."),
-        Some(_) => {
-            failure!("{host}: weave has ended early. It must have the same version there as here.")
-        }
+        Some(SSH_FAILED) | None => failure!(
+            "The connection has failed. Check that 'ssh {host}' works, or leave that server out with '--without {host}'."
+        ),
+        Some(NOT_FOUND) => failure!("weave is not installed there."),
+        Some(_) => failure!("weave has ended early. It must have the same version there as here."),
     }
 }
 
@@ -89,47 +85,59 @@ pub(super) fn is_ssh_failure(status: Option<i32>) -> bool {
     matches!(status, Some(SSH_FAILED) | None)
 }
 
-/// Connection to the agent on one server. Dropping it makes the agent exit.
+/// Connection to the agent on one server. Dropping it makes the agent exit. Its failures don't name the server.
 pub(super) struct AgentConnection {
     pub host: String,
     child: Child,
-    /// `None` once the connection is lost.
-    requests: Option<mpsc::Sender<Frame>>,
-    responses: BufReader<ChildStdout>,
+    /// Why there is none, once the connection is lost.
+    link: Result<Link, Failure>,
 }
 
 impl AgentConnection {
     pub async fn open(host: &str, project: &str, terminal: TerminalUse) -> Result<Self, Failure> {
         let mut command = agent_command(host, &[project], terminal);
         if is_this_machine(host) {
-            // Like a remote agent, this one should finish its step if the user presses Ctrl-C.
+            // Like a remote agent, this one should end in its own time if the user presses Ctrl-C.
             command.process_group(0);
         }
 
-        let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let mut child = spawned.map_err(cannot_start)?;
-        let (Some(input), Some(output)) = (child.stdin.take(), child.stdout.take()) else {
-            bail!("Cannot talk to ssh.");
-        };
+        let ((their_input, input), (output, their_output)) = (
+            io::pipe().map_err(cannot_start)?,
+            io::pipe().map_err(cannot_start)?,
+        );
+        let child = command
+            .stdin(their_input)
+            .stdout(their_output)
+            .spawn()
+            .map_err(cannot_start)?;
+        // The command holds the other ends of the pipes.
+        drop(command);
 
-        let (requests, queued) = mpsc::channel(QUEUE_LENGTH);
-        tokio::spawn(write_frames(queued, input));
+        let may_prompt =
+            terminal == TerminalUse::Prompts && io::IsTerminal::is_terminal(&io::stdin());
+        let link = Link::spawn(async move || {
+            let mut output = BufReader::new(pipe::Receiver::from_owned_fd(output.into())?);
+            let patience = if may_prompt {
+                Duration::MAX
+            } else {
+                LOGIN_TIMEOUT
+            };
+
+            tokio::time::timeout(patience, skip_to_greeting(&mut output)).await??;
+            Ok((output, pipe::Sender::from_owned_fd(input.into())?))
+        });
 
         let mut connection = Self {
             host: host.to_owned(),
             child,
-            requests: Some(requests),
-            responses: BufReader::new(output),
+            link: Ok(link.map_err(Failure::error)?),
         };
-
-        match skip_to_greeting(&mut connection.responses).await {
-            Ok(()) => Ok(connection),
-            Err(_) => Err(connection.close().await),
-        }
+        connection.receive().await?;
+        Ok(connection)
     }
 
     pub fn is_lost(&self) -> bool {
-        self.requests.is_none()
+        self.link.is_err()
     }
 
     /// Sends a request, and waits for its response. Meanwhile the agent reports on standard error.
@@ -144,16 +152,25 @@ impl AgentConnection {
     }
 
     pub async fn send(&mut self, frame: Frame) -> Outcome {
-        match &self.requests {
-            Some(requests) if requests.send(frame).await.is_ok() => Ok(()),
-            _ => Err(self.close().await),
+        let link = self.link.as_ref().map_err(Failure::clone)?;
+
+        if link.send(frame).await {
+            Ok(())
+        } else {
+            Err(self.close().await)
         }
     }
 
     pub async fn receive(&mut self) -> Result<Frame, Failure> {
-        match Frame::read(&mut self.responses).await {
-            Ok(frame) => Ok(frame),
-            Err(_) => Err(self.close().await),
+        match self
+            .link
+            .as_mut()
+            .map_err(|failure| failure.clone())?
+            .receive()
+            .await
+        {
+            Some(frame) => Ok(frame),
+            None => Err(self.close().await),
         }
     }
 
@@ -164,7 +181,7 @@ impl AgentConnection {
         };
 
         match response {
-            Some(response) => response.map_err(|text| failure!("{}: {text}", self.host)),
+            Some(response) => response.map_err(Failure::error),
             None => Err(self.close().await),
         }
     }
@@ -172,26 +189,15 @@ impl AgentConnection {
     /// Ends a connection that has failed, and returns the reason.
     async fn close(&mut self) -> Failure {
         // This closes the agent's input, which makes it exit.
-        self.requests = None;
-        #[expect(
-            clippy::let_underscore_must_use,
-            reason = "the exit status says why the connection has failed"
-        )]
-        let _ = tokio::io::copy(&mut self.responses, &mut tokio::io::sink()).await;
+        self.link = Err(Failure::silent(1));
 
-        let status = self.child.wait().await.ok();
-        explain_end(&self.host, status.and_then(|status| status.code()))
-    }
-}
+        let status = match tokio::time::timeout(EXIT_TIMEOUT, self.child.wait()).await {
+            Ok(status) => status.ok().and_then(|status| status.code()),
+            Err(_) => self.child.kill().await.ok().and(None),
+        };
 
-/// Writes the queued frames, and heartbeats in between, so that the agent can tell a pause from a
-/// dead link and release its lock.
-async fn write_frames(mut queued: mpsc::Receiver<Frame>, mut input: ChildStdin) -> io::Result<()> {
-    loop {
-        match tokio::time::timeout(HEARTBEAT_INTERVAL, queued.recv()).await {
-            Ok(Some(frame)) => frame.write(&mut input).await?,
-            Ok(None) => return Ok(()),
-            Err(_) => Frame::Heartbeat.write(&mut input).await?,
-        }
+        let failure = explain_end(&self.host, status);
+        self.link = Err(failure.clone());
+        failure
     }
 }

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _};
-use std::os::fd::OwnedFd;
 use std::process::Stdio;
 
 use data_encoding::BASE64URL_NOPAD;
@@ -13,49 +12,20 @@ use futures_util::future::join_all;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use weave_client::output::{plain, try_out};
+use weave_release::goal::Consent;
+use weave_release::ledger::Ledger;
+use weave_release::plan::check_project;
 
-use super::connection::{
-    AgentConnection, TerminalUse, agent_command, cannot_start, explain_end, is_ssh_failure,
-};
+use super::arguments::Arguments;
+use super::connection::{TerminalUse, agent_command, cannot_start, explain_end, is_ssh_failure};
+use super::fleet::{Fleet, Reached};
 use super::frames::skip_to_greeting;
-use super::protocol::{ForwardedCommand, Request};
-use super::source;
+use super::protocol::{ForwardedCommand, exit_with};
+use super::source::Outline;
+use super::target::{Target, line_of};
 use crate::host_map::{HostMap, short_name};
 use crate::project::{join, quoted};
-use crate::{Failure, Outcome, ProjectSelection};
-
-/// Options of the forwarded commands whose value is the next argument.
-const OPTIONS_WITH_VALUE: [&str; 29] = [
-    "--cap-add",
-    "--cap-drop",
-    "--entrypoint",
-    "--env",
-    "--env-from-file",
-    "--filter",
-    "--format",
-    "--index",
-    "--label",
-    "--name",
-    "--policy",
-    "--publish",
-    "--pull",
-    "--rmi",
-    "--since",
-    "--status",
-    "--tail",
-    "--timeout",
-    "--until",
-    "--user",
-    "--volume",
-    "--workdir",
-    "-e",
-    "-l",
-    "-n",
-    "-p",
-    "-u",
-    "-v",
-    "-w",
-];
+use crate::{Failure, Outcome};
 
 /// Runs `docker compose COMMAND ARGUMENTS…` on the servers of the services in the arguments, or on
 /// all servers if no service is named.
@@ -63,88 +33,90 @@ const OPTIONS_WITH_VALUE: [&str; 29] = [
 /// # Errors
 /// If a server cannot be reached, or if Compose fails, in which case its exit status is passed on.
 /// The command is still run on the remaining servers.
-pub async fn forward(selection: &ProjectSelection, command: &str, arguments: &[String]) -> Outcome {
-    let (project, hosts) = source::identify(selection).await?;
-    let mut calls = route(&hosts, command, arguments)?;
+pub async fn forward(target: &Target, command: &str, arguments: &[String]) -> Outcome {
+    let arguments = Arguments::parse(command, arguments)?;
+    let outline = Outline::read(&target.project).await?;
+    let project = &outline.identity.name;
 
-    match command {
-        "logs" => merge_logs(&project, calls).await,
-        "exec" => run_interactively(&project, calls.swap_remove(0)).await,
-        _ => {
-            let mut outcome = Ok(());
-            for call in calls {
-                let result = run_piped(&project, call, Stdio::null()).await;
-                outcome = report([outcome, result].into_iter());
-            }
-            outcome
-        }
-    }
-}
+    // A service may still run on its old server after `x-weave.hosts` was edited.
+    let reached = look(target, &outline, &arguments, command == "stop").await?;
+    let call = |host: &String| call_for(host, command, &arguments);
 
-/// Runs `docker compose run` on a server that has prepared for it.
-pub(super) async fn run_prepared(
-    project: &str,
-    host: String,
-    arguments: &[String],
-    prepared: String,
-) -> Outcome {
-    let call = ForwardedCommand {
-        host,
-        verb: "run".to_owned(),
-        service_positions: service_positions("run", arguments),
-        arguments: arguments.to_vec(),
-        prepared: Some(prepared),
-        ..ForwardedCommand::default()
-    };
-
-    run_interactively(project, call).await
-}
-
-/// Returns whether a command stops containers. Such commands go to all hosts, because a service may
-/// still run on its old host after `x-weave.hosts` was edited.
-pub(super) fn ends_containers(command: &str) -> bool {
-    matches!(command, "down" | "stop")
-}
-
-fn takes_value(command: &str, option: &str) -> bool {
-    match (command, option) {
-        ("down", "-v") => false,
-        ("down" | "restart" | "stop", "-t") => true,
-        _ => OPTIONS_WITH_VALUE.contains(&option),
-    }
-}
-
-/// Returns the positions of the arguments that name services.
-pub(super) fn service_positions(command: &str, arguments: &[String]) -> Vec<usize> {
-    let mut positions = Vec::new();
-    let mut is_value = false;
-
-    for (position, argument) in arguments.iter().enumerate() {
-        if !is_value && !argument.starts_with('-') {
-            positions.push(position);
-        }
-        is_value = !is_value && takes_value(command, argument);
+    if command == "exec" {
+        let Some(service) = arguments.services().next() else {
+            bail!("Name the service, as in 'weave compose exec web sh'.");
+        };
+        let Some(server) = reached
+            .snapshots
+            .iter()
+            .position(|snapshot| snapshot.survey.runs(service))
+        else {
+            return Err(reached.failure().unwrap_or_else(|| {
+                failure!("No container of {service} runs. 'weave compose ps' shows its state.")
+            }));
+        };
+        let call = call(&reached.fleet.hosts[server]);
+        return run_interactively(project, reached.fleet, server, call, &arguments).await;
     }
 
-    // `exec` and `run` take a single service. The words after it are the command for the container.
-    if matches!(command, "exec" | "run") {
-        positions.truncate(1);
+    let unreached = reached.failure();
+    if let Some(failure) = unreached
+        .as_ref()
+        .filter(|_| matches!(command, "stop" | "restart"))
+    {
+        bail!("{}\nNothing has changed.", failure.text);
     }
 
-    positions
+    let calls: Vec<ForwardedCommand> = reached.fleet.hosts.iter().map(call).collect();
+    drop(reached);
+
+    let mut outcome = report(unreached.map(Err).into_iter());
+    if command == "logs" {
+        return outcome.and(merge_logs(project, calls).await);
+    }
+    for call in calls {
+        let result = run_piped(project, call, Stdio::null()).await;
+        outcome = report([outcome, result].into_iter());
+    }
+    outcome
 }
 
-/// Returns the command for each server that it concerns, of which there is at least one.
-fn route(
+/// Connects to the servers that some arguments concern, or to `all`, and makes sure that they have
+/// this project and no other of its name.
+pub(super) async fn look(
+    target: &Target,
+    outline: &Outline,
+    arguments: &Arguments,
+    all: bool,
+) -> Result<Reached, Failure> {
+    let target = target.also_without(&arguments.without);
+    let hosts = concerned(&target, &outline.hosts, arguments, all)?;
+    let reached = Reached::look(&outline.identity.name, &outline.directory, &hosts).await?;
+
+    let request = target.request(
+        outline.identity.clone(),
+        &outline.hosts,
+        &Consent::default(),
+    )?;
+    let history = Ledger::merge(
+        reached
+            .snapshots
+            .iter()
+            .map(|snapshot| &snapshot.survey.ledger),
+    );
+    check_project(&request, &history, &reached.snapshots).map_err(Failure::error)?;
+    Ok(reached)
+}
+
+/// Returns the servers that a command concerns, of which there is at least one.
+pub(super) fn concerned(
+    target: &Target,
     hosts: &HostMap,
-    command: &str,
-    arguments: &[String],
-) -> Result<Vec<ForwardedCommand>, Failure> {
-    let positions = service_positions(command, arguments);
-    let named = || positions.iter().map(|position| &arguments[*position]);
+    arguments: &Arguments,
+    all: bool,
+) -> Result<Vec<String>, Failure> {
     let placed = hosts.services(|_| true);
-
-    if let Some(unknown) = named().find(|name| !placed.contains(*name)) {
+    if let Some(unknown) = arguments.services().find(|name| !placed.contains(*name)) {
         bail!(
             "x-weave.hosts lists no service {}. It has: {}",
             quoted(unknown),
@@ -152,21 +124,77 @@ fn route(
         );
     }
 
-    let is_for_all = positions.is_empty() || ends_containers(command);
-    let concerned = hosts
-        .0
-        .iter()
-        .filter(|(_, services)| is_for_all || named().any(|name| services.contains(name)));
+    let mut concerned = target.hosts(hosts)?;
+    if !all && !arguments.service_positions.is_empty() {
+        concerned.retain(|host| {
+            arguments
+                .services()
+                .any(|name| hosts.0[host].contains(name))
+        });
+    }
+    if concerned.is_empty() {
+        bail!(
+            "--without leaves no server that runs {}.",
+            join(arguments.services(), ", ")
+        );
+    }
 
-    let calls = concerned.map(|(host, _)| ForwardedCommand {
-        host: host.clone(),
+    match &arguments.host {
+        None => Ok(concerned),
+        Some(name) => match line_of(hosts, name).filter(|host| concerned.contains(host)) {
+            Some(host) => Ok(vec![host.clone()]),
+            None => bail!(
+                "--host must be one of {}, but is {}.",
+                concerned.join(", "),
+                quoted(name)
+            ),
+        },
+    }
+}
+
+pub(super) fn call_for(host: &str, command: &str, arguments: &Arguments) -> ForwardedCommand {
+    ForwardedCommand {
+        host: host.to_owned(),
         verb: command.to_owned(),
-        arguments: arguments.to_vec(),
-        service_positions: positions.clone(),
-        listed: hosts.0.keys().cloned().collect(),
+        arguments: arguments.words.clone(),
+        service_positions: arguments.service_positions.clone(),
         ..ForwardedCommand::default()
-    });
-    Ok(calls.collect())
+    }
+}
+
+/// Runs `exec` or `run` on one server of a fleet.
+pub(super) async fn run_interactively(
+    project: &str,
+    fleet: Fleet,
+    server: usize,
+    mut call: ForwardedCommand,
+    arguments: &Arguments,
+) -> Outcome {
+    // `-e NAME` means this machine's value.
+    let names = arguments
+        .option_values(["-e", "--env"])
+        .into_iter()
+        .filter(|name| !name.contains('='));
+    let variables: BTreeMap<_, _> = names
+        .filter_map(|name| Some((name.to_owned(), std::env::var(name).ok()?)))
+        .collect();
+
+    if !variables.is_empty() {
+        let stashed = fleet.stash(server, variables).await;
+        call.stashed = Some(stashed.map_err(|fault| failure!("{}: {}", call.host, fault.text))?);
+    }
+    drop(fleet);
+
+    if !io::stdin().is_terminal() || !io::stdout().is_terminal() {
+        return run_piped(project, call, Stdio::inherit()).await;
+    }
+
+    let child = command_for(project, &call, TerminalUse::Session)?.spawn();
+    wait_for(&call.host, child.map_err(cannot_start)?).await
+}
+
+fn on(host: &str, failure: &Failure) -> Failure {
+    failure!("{host}: {}", failure.text)
 }
 
 fn command_for(
@@ -200,7 +228,7 @@ async fn start(
     };
     if skip_to_greeting(&mut output).await.is_err() {
         let status = child.wait().await.map_err(cannot_start)?;
-        return Err(explain_end(&call.host, status.code()));
+        return Err(on(&call.host, &explain_end(&call.host, status.code())));
     }
 
     Ok((child, output))
@@ -210,19 +238,9 @@ async fn wait_for(host: &str, mut child: Child) -> Outcome {
     let code = child.wait().await.map_err(cannot_start)?.code();
 
     if is_ssh_failure(code) {
-        return Err(explain_end(host, code));
+        return Err(on(host, &explain_end(host, code)));
     }
     exit_with(code)
-}
-
-/// Passes on the exit status of a program that has printed its own messages.
-pub(super) fn exit_with(code: Option<i32>) -> Outcome {
-    match code {
-        Some(0) => Ok(()),
-        code => Err(Failure::silent(
-            code.and_then(|code| code.try_into().ok()).unwrap_or(1),
-        )),
-    }
 }
 
 /// Prints each failure when it happens, and returns the exit status of the first.
@@ -235,54 +253,6 @@ fn report(outcomes: impl Iterator<Item = Outcome>) -> Outcome {
     }
 
     result
-}
-
-/// Returns the values of an option that precede the service's name. `names` are its short and its
-/// long form.
-pub(super) fn option_values<'a>(
-    arguments: &'a [String],
-    service_position: usize,
-    names: [&str; 2],
-) -> Vec<&'a str> {
-    let mut values = Vec::new();
-    let mut words = arguments[..service_position].iter();
-
-    while let Some(word) = words.next() {
-        if names.contains(&word.as_str()) {
-            values.extend(words.next().map(String::as_str));
-        } else if let Some((_, value)) = word
-            .split_once('=')
-            .filter(|(name, _)| names.contains(name))
-        {
-            values.push(value);
-        }
-    }
-
-    values
-}
-
-async fn run_interactively(project: &str, mut call: ForwardedCommand) -> Outcome {
-    // `-e NAME` means this machine's value.
-    let position = call.service_positions.first().copied().unwrap_or_default();
-    let names = option_values(&call.arguments, position, ["-e", "--env"])
-        .into_iter()
-        .filter(|name| !name.contains('='));
-    let variables: BTreeMap<_, _> = names
-        .filter_map(|name| Some((name.to_owned(), std::env::var(name).ok()?)))
-        .collect();
-
-    if !variables.is_empty() {
-        let mut connection =
-            AgentConnection::open(&call.host, project, TerminalUse::Prompts).await?;
-        call.stashed = Some(connection.call(&Request::Stash(variables)).await?);
-    }
-
-    if !io::stdin().is_terminal() || !io::stdout().is_terminal() {
-        return run_piped(project, call, Stdio::inherit()).await;
-    }
-
-    let child = command_for(project, &call, TerminalUse::Session)?.spawn();
-    wait_for(&call.host, child.map_err(cannot_start)?).await
 }
 
 async fn run_piped(project: &str, mut call: ForwardedCommand, input: Stdio) -> Outcome {
@@ -330,63 +300,4 @@ async fn follow_logs(project: &str, mut call: ForwardedCommand, width: usize) ->
     }
 
     wait_for(&call.host, child).await
-}
-
-/// Sends this process's standard output to its standard error, until it is dropped.
-pub(super) struct StdoutToStderr(OwnedFd);
-
-impl StdoutToStderr {
-    pub fn new() -> Result<Self, Failure> {
-        use std::os::fd::AsFd as _;
-
-        let original = io::stdout()
-            .as_fd()
-            .try_clone_to_owned()
-            .map_err(Failure::error)?;
-        nix::unistd::dup2_stdout(io::stderr()).map_err(Failure::error)?;
-        Ok(Self(original))
-    }
-}
-
-impl Drop for StdoutToStderr {
-    fn drop(&mut self) {
-        #[expect(
-            clippy::let_underscore_must_use,
-            reason = "the output then stays on standard error"
-        )]
-        let _ = nix::unistd::dup2_stdout(&self.0);
-    }
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    fn routed(line: &str) -> Result<String, Failure> {
-        let hosts =
-            HostMap::of(&json!({"x-weave": {"hosts": {"a": ["web"], "b": ["db", "web"]}}}))?
-                .unwrap();
-        let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-        let calls = route(&hosts, &words[0], &words[1..])?;
-
-        Ok(join(calls.iter().map(|call| &call.host), " "))
-    }
-
-    #[test]
-    fn a_command_goes_to_the_servers_of_its_services() {
-        for (line, expected) in [
-            ("down -v", "a b"),
-            ("stop db", "a b"),
-            ("logs -t db", "b"),
-            ("restart -t 5 db web", "a b"),
-            ("exec -u web db ping web", "b"),
-        ] {
-            assert_eq!(routed(line).unwrap(), expected);
-        }
-
-        assert!(routed("down -v bd").is_err());
-    }
 }

@@ -4,7 +4,6 @@
 //! so that a slow link still shows signs of life.
 
 use std::io;
-use std::time::Duration;
 
 use miniz_oxide::deflate::compress_to_vec;
 use miniz_oxide::inflate::decompress_to_vec_with_limit;
@@ -16,8 +15,6 @@ use tokio::io::{
 
 /// Line with which an agent's output starts. What precedes it comes from the login shell.
 pub(super) const GREETING: &[u8] = b"weave-agent\n";
-/// Longest pause in the deploying machine's frames.
-pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Largest payload of a [`Frame::Data`].
 const DATA_SIZE: u64 = 64 << 10;
 /// Largest payload of any frame.
@@ -128,8 +125,14 @@ mod tests {
         }
 
         #[test]
-        fn noise_is_no_frame(noise: Vec<u8>) {
-            prop_assert!(Frame::read(&mut noise.as_slice()).now_or_never().unwrap().is_err());
+        fn a_frame_of_another_kind_or_with_a_missing_end_is_refused(payload: Vec<u8>, kind: u8, lost in 1..5usize) {
+            let mut stream = Vec::new();
+            Frame::Data(payload).write(&mut stream).now_or_never().unwrap().unwrap();
+            let is_frame = |mut bytes: &[u8]| Frame::read(&mut bytes).now_or_never().unwrap().is_ok();
+            prop_assert!(!is_frame(&stream[..stream.len() - lost]));
+
+            stream[0] = kind;
+            prop_assert_eq!(is_frame(&stream), b"hmde".contains(&kind));
         }
     }
 }

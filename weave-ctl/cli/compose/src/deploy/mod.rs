@@ -1,34 +1,33 @@
 //! Deploys and controls a project on all its servers from one machine (docs/reference/compose.md).
 //!
-//! Compose resolves the project once, on the deploying machine (`source`). Each server gets its
-//! `share` of the result over one SSH `connection`, at whose other end an `agent` drives stock
-//! Compose. The shares of all servers make a release, which every server records in its `ledger`.
-//!
-//! A deployment `checks` all servers, puts images and files in place (`staging`), and only then
-//! changes containers (`rollout`). Restoring the previous release after a failure, and `rollback`,
-//! are the same rollout with shares that the servers have kept.
+//! Compose resolves the project once, on the deploying machine (`source`), and `weave-release` decides
+//! what to do. Its steps go to the `fleet`: one SSH `connection` to each server, at whose other end an
+//! `agent` observes and applies, with stock Compose.
 
 mod agent;
-mod checks;
+mod arguments;
 mod commands;
 mod connection;
-mod data;
-mod deployment;
+mod cutting;
+mod disk;
+mod fleet;
 mod forward;
 mod frames;
-mod health;
-mod images;
-mod ledger;
-mod order;
+mod link;
+mod listing;
+mod one_off;
 mod protocol;
-mod rollout;
-mod servers;
-mod share;
+mod references;
+mod report;
 mod source;
-mod staging;
-mod summary;
-mod tree;
+mod supply;
+mod target;
 
-pub use self::agent::serve;
-pub use self::commands::{UpRequest, pull, rollback, run, up};
+pub use weave_release::goal::Consent;
+
+pub use self::agent::{forget_secrets, serve};
+pub use self::commands::{DownRequest, UpRequest, down, pull, rollback, up};
 pub use self::forward::forward;
+pub use self::listing::{ps, releases};
+pub use self::one_off::run;
+pub use self::target::Target;

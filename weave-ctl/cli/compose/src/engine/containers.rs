@@ -5,88 +5,39 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
-use weave_docker::placement::{ONE_OFF_LABEL, SERVICE_LABEL, UNLISTED_SUFFIX};
+use procfs::Current as _;
+use procfs::net::TcpState;
+use procfs::process::Process;
+use weave_docker::placement::{ONE_OFF_LABEL, REVISION_LABEL, SERVICE_LABEL, UNLISTED_SUFFIX};
 use weave_docker_client::containers::{
     self as api, ContainerDetails, ContainerStatus, ContainerSummary, HealthCheck, HealthStatus,
-    Mount, Selection,
+    Mount, MountKind, Selection,
 };
+use weave_release::container::{Container, ContainerState, WritableMount};
+use weave_release::model::port_range;
 
 use super::{label_of, unanswered, url, with_label};
 use crate::Failure;
 
 /// Number of containers that are inspected at the same time.
 const PARALLEL_REQUESTS: usize = 8;
+/// Label with the number of a container among its service's replicas.
+const NUMBER_LABEL: &str = "com.docker.compose.container-number";
+/// Number of hexadecimal digits in a name that Docker makes up for a volume.
+const ANONYMOUS_NAME_LENGTH: usize = 64;
+/// Start of the range from which the kernel chooses ports by default.
+const FIRST_EPHEMERAL_PORT: u16 = 32768;
 
 /// Container of a Compose service.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct ServiceContainer {
-    pub id: String,
-    pub name: String,
-    pub service: String,
-    /// ID of the image.
-    pub image: String,
+    /// What the planner gets to know, so far without the ports on which it listens.
+    pub facts: Container,
     pub labels: BTreeMap<String, String>,
-    pub state: ContainerState,
-    /// Time since the latest start.
-    pub uptime: Duration,
-    /// Number of times that Docker has restarted the container under its restart policy.
-    pub restarts: u64,
-    /// Time between two health checks; `None` without a check.
-    pub check_period: Option<Duration>,
+    pub mounts: Vec<Mount>,
     /// What the latest health check has printed.
     pub check_output: String,
-    pub networks: BTreeSet<String>,
-    /// IPv4 addresses.
-    pub addresses: BTreeSet<String>,
-    /// Ports of the host that it asks for, as Docker spells them: `80` or `80-89`.
-    pub host_ports: BTreeSet<String>,
-    pub mounts: Vec<Mount>,
-}
-
-/// State of a container, in the detail that a deployment needs to wait for it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum ContainerState {
-    /// Created or paused.
-    #[default]
-    Idle,
-    /// Running, without a health check.
-    Running,
-    /// Running, with a health check that has not passed yet.
-    Starting,
-    Healthy,
-    Unhealthy,
-    /// Ended, and about to be started again by its restart policy.
-    Restarting,
-    /// Ended with this status.
-    Exited(i64),
-}
-
-impl ContainerState {
-    fn of(state: &api::ContainerState) -> Self {
-        let health = state.health.as_ref().map(|health| health.status);
-
-        match (state.status, health) {
-            (ContainerStatus::Running, Some(HealthStatus::Starting)) => Self::Starting,
-            (ContainerStatus::Running, Some(HealthStatus::Healthy)) => Self::Healthy,
-            (ContainerStatus::Running, Some(HealthStatus::Unhealthy)) => Self::Unhealthy,
-            (ContainerStatus::Running, _) => Self::Running,
-            (ContainerStatus::Restarting, _) => Self::Restarting,
-            (ContainerStatus::Exited | ContainerStatus::Dead, _) => Self::Exited(state.exit_code),
-            (ContainerStatus::Paused | ContainerStatus::Other, _) => Self::Idle,
-        }
-    }
-
-    pub fn is_running(self) -> bool {
-        matches!(
-            self,
-            Self::Running | Self::Starting | Self::Healthy | Self::Unhealthy
-        )
-    }
-
-    /// Returns whether the container runs, and no health check speaks against it.
-    pub fn is_serving(self) -> bool {
-        matches!(self, Self::Running | Self::Healthy)
-    }
+    pid: u32,
 }
 
 impl ServiceContainer {
@@ -94,19 +45,31 @@ impl ServiceContainer {
         self.labels.get(key).map(String::as_str)
     }
 
-    /// Returns whether WeaveDNS leaves the container out of its service.
-    pub fn is_unlisted(&self) -> bool {
-        self.name.ends_with(UNLISTED_SUFFIX)
+    /// Returns the facts with the ports, which only count for a container without a health check. They
+    /// stay empty if `/proc` hides the container from this user.
+    pub fn with_ports(&self) -> Container {
+        let mut facts = self.facts.clone();
+
+        if facts.state == ContainerState::Running
+            && let Ok(process) = Process::new(self.pid.cast_signed())
+        {
+            let sockets = [process.tcp(), process.tcp6()]
+                .into_iter()
+                .flatten()
+                .flatten();
+            let addresses = sockets
+                .filter(|socket| socket.state == TcpState::Listen)
+                .map(|socket| socket.local_address);
+            let public = addresses.filter(|address| {
+                !address.ip().to_canonical().is_loopback() && address.port() < FIRST_EPHEMERAL_PORT
+            });
+            facts.listening = public.map(|address| address.port()).collect();
+        }
+        facts
     }
 
     fn of(details: ContainerDetails) -> Self {
-        let state = &details.state;
-        let started = state.started_at.parse::<Timestamp>();
-        let uptime = started.map_or(Duration::ZERO, |started| {
-            let uptime = Timestamp::now().duration_since(started);
-            uptime.try_into().unwrap_or(Duration::ZERO)
-        });
-
+        let (state, labels) = (&details.state, &details.config.labels);
         let endpoints = details.network_settings.endpoints.iter();
         let bindings = details
             .host_config
@@ -116,20 +79,24 @@ impl ServiceContainer {
             .flatten();
         let last_check = state.health.as_ref().and_then(|health| health.log.last());
 
-        Self {
+        let facts = Container {
             id: details.id.to_string(),
             name: details.name().to_owned(),
-            service: details
-                .config
-                .labels
-                .get(SERVICE_LABEL)
-                .cloned()
-                .unwrap_or_default(),
-            state: ContainerState::of(state),
-            uptime,
+            service: labels.get(SERVICE_LABEL).cloned().unwrap_or_default(),
+            number: labels
+                .get(NUMBER_LABEL)
+                .and_then(|number| number.parse().ok())
+                .unwrap_or(1),
+            revision: labels.get(REVISION_LABEL).cloned(),
+            image_id: details.image_id.clone(),
+            image_name: details.config.image.clone(),
+            state: state_of(state),
+            uptime: uptime(state),
             restarts: details.restart_count,
             check_period: details.config.healthcheck.as_ref().and_then(check_period),
-            check_output: last_check.map_or_else(String::new, |check| check.output.clone()),
+            listening: BTreeSet::new(),
+            is_unlisted: details.name().ends_with(UNLISTED_SUFFIX),
+            has_lost_files: false,
             networks: endpoints
                 .clone()
                 .map(|endpoint| endpoint.network.clone())
@@ -137,11 +104,82 @@ impl ServiceContainer {
             addresses: endpoints
                 .filter_map(|endpoint| Some(endpoint.address?.to_string()))
                 .collect(),
-            host_ports: bindings.map(|binding| binding.host_port.clone()).collect(),
-            image: details.image_id,
+            host_ports: bindings
+                .filter_map(|binding| port_range(&binding.host_port))
+                .collect(),
+            mounts: details.mounts.iter().filter_map(writable).collect(),
+        };
+
+        Self {
+            facts,
+            check_output: last_check.map_or_else(String::new, |check| check.output.clone()),
+            pid: state.pid,
             labels: details.config.labels,
             mounts: details.mounts,
         }
+    }
+}
+
+fn state_of(state: &api::ContainerState) -> ContainerState {
+    let health = state.health.as_ref().map(|health| health.status);
+
+    match (state.status, health) {
+        (ContainerStatus::Running, Some(HealthStatus::Starting)) => ContainerState::Starting,
+        (ContainerStatus::Running, Some(HealthStatus::Healthy)) => ContainerState::Healthy,
+        (ContainerStatus::Running, Some(HealthStatus::Unhealthy)) => ContainerState::Unhealthy,
+        (ContainerStatus::Running, _) => ContainerState::Running,
+        (ContainerStatus::Restarting, _) => ContainerState::Restarting,
+        (ContainerStatus::Exited | ContainerStatus::Dead, _) => {
+            ContainerState::Exited(state.exit_code)
+        }
+        (ContainerStatus::Paused, _) => ContainerState::Paused,
+        (ContainerStatus::Other, _) => ContainerState::Created,
+    }
+}
+
+/// Returns the age of a container's process, which no change of the clock affects. If `/proc` hides
+/// the process, Docker's record has to do.
+fn uptime(state: &api::ContainerState) -> Duration {
+    let by_kernel = || {
+        let ticks = Process::new(state.pid.cast_signed())
+            .ok()?
+            .stat()
+            .ok()?
+            .starttime;
+        let started = Duration::from_millis(ticks * 1000 / procfs::ticks_per_second());
+        procfs::Uptime::current()
+            .ok()?
+            .uptime_duration()
+            .checked_sub(started)
+    };
+    let by_docker = || {
+        Some(
+            Timestamp::now()
+                .duration_since(state.started_at.parse().ok()?)
+                .unsigned_abs(),
+        )
+    };
+
+    if state.running && !state.restarting {
+        by_kernel().or_else(by_docker).unwrap_or_default()
+    } else {
+        Duration::ZERO
+    }
+}
+
+fn writable(mount: &Mount) -> Option<WritableMount> {
+    let is_anonymous = |name: &str| {
+        name.len() == ANONYMOUS_NAME_LENGTH && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+    };
+
+    match &mount.volume {
+        _ if !mount.is_writable => None,
+        Some(name) if is_anonymous(name) => Some(WritableMount::Anonymous {
+            name: name.clone(),
+            target: mount.destination.clone(),
+        }),
+        Some(name) => Some(WritableMount::Volume(name.clone())),
+        None => (mount.kind == MountKind::Bind).then(|| WritableMount::Path(mount.source.clone())),
     }
 }
 
@@ -161,14 +199,13 @@ pub(crate) async fn containers(project: &str) -> Result<Vec<ServiceContainer>, F
     containers_of(project, |_| true).await
 }
 
-/// Like [`containers`], for the services that `is_wanted` accepts.
-pub(crate) async fn containers_of(
+/// Returns the containers of those services of a project that `is_wanted` accepts.
+async fn list(
     project: &str,
     is_wanted: impl Fn(&str) -> bool,
-) -> Result<Vec<ServiceContainer>, Failure> {
-    let engine = url();
+) -> Result<Vec<ContainerSummary>, Failure> {
     let label = label_of(project);
-    let listed = api::list(&engine, Selection::Matching(with_label(&label))).await;
+    let listed = api::list(&url(), Selection::Matching(with_label(&label))).await;
     let mut listed: Vec<ContainerSummary> = listed.map_err(unanswered)?;
 
     // The project label is not enough, because any container inherits it from an image that Compose
@@ -177,6 +214,27 @@ pub(crate) async fn containers_of(
         let label = |key| summary.labels.get(key).map(String::as_str);
         label(ONE_OFF_LABEL) == Some("False") && label(SERVICE_LABEL).is_some_and(&is_wanted)
     });
+    Ok(listed)
+}
+
+pub(crate) async fn container_ids(
+    project: &str,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<BTreeSet<String>, Failure> {
+    Ok(list(project, is_wanted)
+        .await?
+        .iter()
+        .map(|summary| summary.id.to_string())
+        .collect())
+}
+
+/// Like [`containers`], for the services that `is_wanted` accepts.
+pub(crate) async fn containers_of(
+    project: &str,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<Vec<ServiceContainer>, Failure> {
+    let engine = url();
+    let listed = list(project, is_wanted).await?;
 
     let inspected: Vec<Option<ContainerDetails>> = stream::iter(listed)
         .map(async |summary| api::find(&engine, summary.id.as_str()).await)

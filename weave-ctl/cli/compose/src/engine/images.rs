@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use weave_docker::placement::PROJECT_LABEL;
 use weave_docker_client::images::{self, ImageDetails};
 use weave_docker_client::system;
+
+use weave_release::image::Image;
 
 use super::{unanswered, url};
 use crate::{Failure, checksum};
@@ -25,22 +26,6 @@ const SETTINGS: [&str; 10] = [
     "Volumes",
     "WorkingDir",
 ];
-
-/// Image in one engine.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Image {
-    pub id: String,
-    /// Hash of the layers and settings. Unlike the ID, it doesn't depend on the engine's image store.
-    pub identity: String,
-    /// Time of the build, in seconds since 1970.
-    pub created: i64,
-    /// References of the form `NAME@DIGEST` by which a registry has had it.
-    pub digests: Vec<String>,
-    /// Project for which Compose has built it, if it has.
-    pub built_for: Option<String>,
-    /// Paths at which it declares volumes.
-    pub volumes: BTreeSet<String>,
-}
 
 /// Returns the image with this name or ID; `None` if it is not on this host.
 pub(crate) async fn image(reference: &str) -> Result<Option<Image>, Failure> {
@@ -68,10 +53,11 @@ fn describe(details: ImageDetails) -> Image {
     Image {
         identity: identity(&details),
         id: details.id,
-        built_for: details.config.labels.get(PROJECT_LABEL).cloned(),
+        is_built: details.config.labels.contains_key(PROJECT_LABEL),
         created: created.map_or(0, Timestamp::as_second),
         digests: details.repo_digests,
         volumes: details.config.volumes.into_keys().collect(),
+        ..Image::default()
     }
 }
 

@@ -18,9 +18,9 @@ use weave_docker_client::containers::Selection;
 use weave_docker_client::networks::NewNetwork;
 use weave_docker_client::{self as api, DockerError, EngineAddress, EngineUrl, Filter};
 
-pub(crate) use self::containers::{ContainerState, ServiceContainer, containers, containers_of};
-pub(crate) use self::images::{Image, architecture, image, tags};
-use crate::networks::{DockerNetwork, OWNER_LABEL, SETTINGS_LABEL};
+pub(crate) use self::containers::{ServiceContainer, container_ids, containers, containers_of};
+pub(crate) use self::images::{architecture, image, tags};
+use crate::networks::{DockerNetwork, FENCE, KEY_LABEL, OWNER_LABEL, SETTINGS_LABEL};
 use crate::{Failure, Outcome, TIMEOUT};
 
 fn unanswered(error: DockerError) -> Failure {
@@ -139,6 +139,7 @@ pub(crate) async fn networks(
         let described = DockerNetwork {
             is_on_weave: allocators.contains(&&network.ipam.driver),
             is_internal: network.internal,
+            is_fenced: label(KEY_LABEL).is_some_and(|key| key == FENCE),
             subnet: ipv4.and_then(|config| config.ipv4()),
             gateway: match ipv4.and_then(|config| config.gateway) {
                 Some(IpAddr::V4(gateway)) => Some(gateway),
@@ -184,13 +185,18 @@ pub(crate) async fn remove_network(name: &str) -> Outcome {
     removed.map_err(|error| failure!("Docker cannot remove the network {name}: {error}"))
 }
 
-/// Returns the keys of the volumes that Compose has created for a project.
-pub(crate) async fn volumes(project: &str) -> Result<BTreeSet<String>, Failure> {
+/// Returns the volumes that Compose has created for a project: the key of each, by its name.
+pub(crate) async fn volumes(project: &str) -> Result<BTreeMap<String, String>, Failure> {
     let listed = api::volumes::list(&url(), with_label(&label_of(project))).await;
     let volumes = listed.map_err(unanswered)?.into_iter();
 
     Ok(volumes
-        .filter_map(|mut volume| volume.labels.remove("com.docker.compose.volume"))
+        .filter_map(|mut volume| {
+            Some((
+                volume.name,
+                volume.labels.remove("com.docker.compose.volume")?,
+            ))
+        })
         .collect())
 }
 

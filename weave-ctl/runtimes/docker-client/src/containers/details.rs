@@ -120,6 +120,9 @@ pub struct ContainerConfig<L> {
     pub hostname: Option<String>,
     #[serde(deserialize_with = "non_empty")]
     pub domainname: Option<String>,
+    /// Name or ID by which the container has asked for its image.
+    #[serde(default)]
+    pub image: String,
     #[serde(deserialize_with = "nullable")]
     pub labels: L,
     /// Environment variables, as `NAME=VALUE`.

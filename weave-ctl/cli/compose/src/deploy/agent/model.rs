@@ -1,137 +1,121 @@
 //! Turns a share into the model that Compose reads on this server.
 
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize as _;
 use serde_json::{Value, json};
+use weave_docker::placement::REVISION_LABEL;
+use weave_release::model::StartCondition;
+use weave_release::share::{ServiceShare, Share};
 
-use super::Agent;
-use super::images::keep_tag;
-use crate::Failure;
-use crate::deploy::share::{
-    REVISION_LABEL, ServiceShare, Share, entries, in_project, path_references,
-};
-use crate::deploy::tree::resolve;
+use super::context::{Agent, DIRECTORY_LABEL};
+use crate::deploy::references::{entries, path_references};
 use crate::networks::foreign_driver;
 use crate::project::{Network, escape};
+use crate::{Failure, host_networks};
 
-/// Where the paths of a share lead on this server. The first deployment fixes that for all users.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Directories {
-    pub project: PathBuf,
-    /// Whether the project's directory is weave's, and so has no parent to speak of.
-    pub is_in_store: bool,
-    pub home: PathBuf,
-}
+/// Returns the model of a share. `images` has the references that replace the names of the services'
+/// images, and `copies` the paths that replace live ones.
+pub(super) async fn render(
+    agent: &Agent<'_>,
+    share: &Share,
+    images: &BTreeMap<String, String>,
+    copies: &BTreeMap<PathBuf, PathBuf>,
+) -> Result<Value, Failure> {
+    let directory = escape(&agent.directories().await?.project.to_string_lossy());
+    let ipam_driver = host_networks::report(agent.env)
+        .await?
+        .plugin
+        .map(|plugin| plugin.driver_name)
+        .unwrap_or_default();
+    let mut project = json!({"name": agent.project, "services": {}});
 
-impl Directories {
-    /// Locates a path that is relative to the project's directory.
-    pub fn live(&self, relative: &Path) -> PathBuf {
-        let (base, rest) = self.split(relative);
+    for (name, service) in &share.services {
+        let mut model = with_paths(agent, service, copies).await?;
+        make_networks_external(&mut model, share, &ipam_driver)?;
+        let definition = &mut model["service"];
 
-        resolve(&base, rest)
-    }
-
-    /// Returns the directory from which a relative path only descends, and the rest of the path.
-    pub fn split(&self, relative: &Path) -> (PathBuf, PathBuf) {
-        let depth = relative.iter().take_while(|name| *name == "..").count();
-
-        let base = if depth > 0 && self.is_in_store {
-            self.project.with_file_name(format!("above-{depth}"))
-        } else {
-            resolve(
-                &self.project,
-                relative.iter().take(depth).collect::<PathBuf>(),
-            )
-        };
-        (base, relative.iter().skip(depth).collect())
-    }
-
-    /// Locates any path of a share.
-    pub fn locate(&self, path: &str) -> PathBuf {
-        match (in_project(path), path.strip_prefix("~/")) {
-            (Some(relative), _) => self.live(&relative),
-            (None, Some(rest)) => resolve(&self.home, rest),
-            (None, None) => path.into(),
+        definition["pull_policy"] = json!("never");
+        if let Some(image) = images.get(name) {
+            definition["image"] = json!(image);
         }
-    }
-}
+        definition["labels"][REVISION_LABEL] = json!(share.revision(name));
+        definition["labels"][DIRECTORY_LABEL] = json!(directory);
 
-impl Agent<'_> {
-    /// Returns the model of a share. For `run`, it names images by tags that never move.
-    pub(super) fn render(&self, share: &Share, is_for_run: bool) -> Result<Value, Failure> {
-        let mut project = json!({"name": self.project, "services": {}});
+        // The plan has its own steps for waiting and restarting. Compose only needs the order in which to stop.
+        for other in service
+            .depends_on
+            .keys()
+            .filter(|other| share.services.contains_key(*other))
+        {
+            definition["depends_on"][other] = json!({"condition": StartCondition::Started});
+        }
 
-        for (name, service) in &share.services {
-            let mut model = self.localize(service, share)?;
-            let definition = &mut model["service"];
-
-            definition["pull_policy"] = json!("never");
-            if is_for_run {
-                definition["image"] = json!(keep_tag(self.project, &service.image.identity));
-            }
-            definition["labels"][REVISION_LABEL] = json!(share.revision(name));
-
-            // The deploying machine waits for dependencies elsewhere, and restarts dependents.
-            for (other, edge) in service
-                .depends_on
-                .iter()
-                .filter(|(other, _)| share.services.contains_key(*other))
-            {
-                definition["depends_on"][other] = json!({"condition": edge.condition});
-            }
-
-            project["services"][name] = definition.take();
-            for section in ["networks", "volumes", "secrets", "configs"] {
-                for (key, value) in entries(&model[section]) {
-                    // A service that is left alone may have an older definition of a volume.
-                    if project[section][key].is_null() || !share.left_alone.contains(name) {
-                        project[section][key] = value.clone();
-                    }
+        project["services"][name] = definition.take();
+        for section in ["networks", "volumes", "secrets", "configs"] {
+            for (key, value) in entries(&model[section]) {
+                // A service that is left alone may have an older definition of a volume.
+                if project[section][key].is_null() || !share.left_alone.contains(name) {
+                    project[section][key] = value.clone();
                 }
             }
         }
-
-        Ok(project)
     }
 
-    /// Returns a service's model with this server's paths, and with weave's networks as external.
-    fn localize(&self, service: &ServiceShare, share: &Share) -> Result<Value, Failure> {
-        let mut model = service.model.clone();
+    Ok(project)
+}
 
-        for reference in path_references(&service.model) {
-            let mount = reference
-                .in_project()
-                .and_then(|relative| service.files.get(&relative));
-            let path = match mount
-                .filter(|mount| !mount.is_live)
-                .and_then(|mount| mount.tree.as_ref())
-            {
-                Some(tree) => self.store.snapshot(tree),
-                None => self.directories.locate(&reference.path),
-            };
+/// Returns a service's model with this server's paths.
+async fn with_paths(
+    agent: &Agent<'_>,
+    service: &ServiceShare,
+    copies: &BTreeMap<PathBuf, PathBuf>,
+) -> Result<Value, Failure> {
+    let directories = agent.directories().await?;
+    let mut model = service.model.document().clone();
 
-            let copy = reference
-                .in_project()
-                .and_then(|relative| self.private_copies.get(&relative));
-            reference.redirect(&mut model, &copy.unwrap_or(&path).to_string_lossy());
-        }
+    for reference in path_references(service.model.document()) {
+        let relative = reference.in_project();
+        let mount = relative
+            .as_ref()
+            .and_then(|relative| service.files.get(relative));
 
-        for (key, definition) in entries(&service.model["networks"]) {
-            let network = Network::deserialize(definition).map_err(Failure::error)?;
-            let is_foreign =
-                network.external || foreign_driver(&network, &self.ipam_driver).is_some();
-            if is_foreign || share.outline["networks"][key].is_null() {
-                continue;
-            }
-
-            model["networks"][key] = json!({"name": escape(&network.name), "external": true});
-            let settings = model["service"]["networks"]
-                .get_mut(key)
-                .and_then(Value::as_object_mut);
-            settings.map(|settings| settings.remove("ipv6_address"));
-        }
-
-        Ok(model)
+        let path = match mount
+            .filter(|mount| !mount.is_live)
+            .and_then(|mount| mount.tree.as_ref())
+        {
+            Some(tree) => agent.store.snapshot(tree),
+            None => directories.locate(&reference.path),
+        };
+        let copy = relative.and_then(|relative| copies.get(&relative));
+        reference.redirect(&mut model, &copy.unwrap_or(&path).to_string_lossy());
     }
+
+    Ok(model)
+}
+
+/// Declares those of a service's networks external that weave creates.
+fn make_networks_external(
+    model: &mut Value,
+    share: &Share,
+    ipam_driver: &str,
+) -> Result<(), Failure> {
+    for (key, definition) in entries(&model["networks"].clone()) {
+        let network = Network::deserialize(definition).map_err(Failure::error)?;
+        let is_foreign = network.external || foreign_driver(&network, ipam_driver).is_some();
+        if is_foreign || share.outline["networks"][key].is_null() {
+            continue;
+        }
+
+        model["networks"][key] = json!({"name": escape(&network.name), "external": true});
+        if let Some(settings) = model["service"]["networks"]
+            .get_mut(key)
+            .and_then(Value::as_object_mut)
+        {
+            settings.remove("ipv6_address");
+        }
+    }
+
+    Ok(())
 }

@@ -1,177 +1,220 @@
-//! Puts the target's networks on weave, and tells the daemon which services may start here.
+//! Puts a share's networks on weave, and tells the daemon which services may start here.
 
 use std::collections::BTreeSet;
 
-use weave_docker::placement::SavedPlacement;
+use weave_release::snapshot::NetworkQuery;
 
-use super::Agent;
+use super::context::Agent;
 use super::process::{docker, run};
+use super::{containers, former};
 use crate::networks::{HostNetworking, NetworkPlan};
 use crate::project::{Project, Services, join};
 use crate::saved::SavedProject;
 use crate::{Failure, Outcome, engine, host_networks};
 
-impl Agent<'_> {
-    fn outline(&self) -> Result<Project, Failure> {
-        Project::parse(&self.target.outline.to_string())
+async fn describe(
+    agent: &Agent<'_>,
+    query: &NetworkQuery,
+) -> Result<(Project, HostNetworking), Failure> {
+    let host = host_networks::describe_host(&host_networks::report(agent.env).await?).await?;
+
+    Ok((
+        Project::parse(&query.outline.to_string())?,
+        HostNetworking {
+            fences: query.is_fenced,
+            ..host
+        },
+    ))
+}
+
+/// Returns the networks that have to be created anew. Fails if one cannot be on weave.
+pub(super) async fn outdated(
+    agent: &Agent<'_>,
+    query: &NetworkQuery,
+) -> Result<BTreeSet<String>, Failure> {
+    let (outline, mut host) = describe(agent, query).await?;
+
+    // Such a network may still have containers that the rollout replaces.
+    let services = query
+        .placed
+        .iter()
+        .filter_map(|name| outline.services.get(name));
+    let used: BTreeSet<&String> = services
+        .flat_map(|service| service.networks.keys())
+        .filter_map(|key| Some(&outline.networks.get(key)?.name))
+        .collect();
+    let replaced =
+        engine::container_ids(agent.project, |service| !query.left_alone.contains(service)).await?;
+
+    for (_, network) in host
+        .docker_networks
+        .iter_mut()
+        .filter(|(name, _)| used.contains(name))
+    {
+        network.containers = &network.containers - &replaced;
     }
 
-    /// Returns the services that belong on this server.
-    fn placed_services(&self) -> Services {
-        let present = self.containers.iter().map(|container| &container.service);
-        let left_alone = present.filter(|name| self.target.left_alone.contains(*name));
-
-        self.target
-            .services
-            .keys()
-            .chain(left_alone)
-            .cloned()
-            .collect()
+    let plan = NetworkPlan::new(&outline, &query.placed, &host)?;
+    if !plan.preparations.is_empty() {
+        bail!(
+            "An external network is not on weave. Run this there, as root:\n  {}",
+            join(&plan.preparations, "\n  ")
+        );
     }
 
-    async fn host_networking(&self) -> Result<HostNetworking, Failure> {
-        host_networks::describe_host(&host_networks::report(self.env).await?).await
-    }
+    // Networks that are merely unused go at the end. If a takeover is undone, plain Compose must work again.
+    let is_wrongly_fenced = |name: &String| {
+        !query.is_fenced
+            && host.docker_networks.get(name).is_some_and(|network| {
+                network.is_fenced
+                    && network.project == outline.name
+                    && network.containers.is_empty()
+            })
+    };
+    Ok(plan
+        .used_names()
+        .into_iter()
+        .filter(|name| plan.outdated.contains(name) || is_wrongly_fenced(name))
+        .collect())
+}
 
-    /// Plans the target's networks. With `may_detach`, one that has to be created anew may still
-    /// have containers that the rollout replaces.
-    pub(super) async fn network_plan(&self, may_detach: bool) -> Result<NetworkPlan, Failure> {
-        let outline = self.outline()?;
-        let placed = self.placed_services();
-        let mut host = self.host_networking().await?;
+/// Containers are only detached, so that Compose passes their anonymous volumes on.
+pub(super) async fn remove(agent: &Agent<'_>, names: &BTreeSet<String>) -> Outcome {
+    for network in names {
+        let attached =
+            containers::select(agent, |container| container.networks.contains(network)).await?;
+        containers::stop(&attached).await?;
 
-        let services = placed.iter().filter_map(|name| outline.services.get(name));
-        let keys = services.flat_map(|service| service.networks.keys());
-        let replaced = self
-            .containers
-            .iter()
-            .filter(|container| !self.target.left_alone.contains(&container.service));
-        let replaced: BTreeSet<String> = replaced.map(|container| container.id.clone()).collect();
-
-        for network in keys
-            .filter_map(|key| outline.networks.get(key))
-            .filter(|_| may_detach)
-        {
-            if let Some(existing) = host.docker_networks.get_mut(&network.name) {
-                existing.containers = &existing.containers - &replaced;
-            }
-        }
-
-        let mut plan = NetworkPlan::new(&outline, &placed, &host)?;
-        if !plan.preparations.is_empty() {
-            bail!(
-                "An external network is not on weave. Run this there, as root:\n  {}",
-                join(&plan.preparations, "\n  ")
-            );
-        }
-
-        // Networks that are merely unused go at the end.
-        let used = plan.used_names();
-        plan.outdated.retain(|name| used.contains(name));
-        Ok(plan)
-    }
-
-    /// Removes the networks whose settings have changed. Their containers are only detached, so that
-    /// Compose passes their anonymous volumes on.
-    pub(super) async fn remove_networks(&mut self) -> Outcome {
-        let plan = self.network_plan(true).await?;
-        let containers = engine::containers(self.project).await?;
-
-        for network in &plan.outdated {
-            let attached: Vec<_> = containers
-                .iter()
-                .filter(|container| container.networks.contains(network))
-                .collect();
-            super::containers::stop(attached.iter().copied()).await?;
-
-            for container in attached {
-                run(docker([
-                    "network",
-                    "disconnect",
-                    "--force",
-                    network,
-                    &container.id,
-                ]))
-                .await?;
-            }
-        }
-
-        plan.remove_outdated(&BTreeSet::new(), self.env).await
-    }
-
-    pub(super) async fn create_networks(&self) -> Outcome {
-        let outline = self.outline()?;
-        let host = self.host_networking().await?;
-        let mut plan = NetworkPlan::new(&outline, &self.placed_services(), &host)?;
-        plan.outdated.clear();
-
-        // What is about to leave must still be able to restart.
-        let previous = SavedProject::read(self.project)?.unwrap_or_default();
-        let present = self
-            .containers
-            .iter()
-            .map(|container| container.service.clone());
-        let allowed = present.chain(self.placed_services()).collect();
-        self.save_placement(&outline, allowed, &previous.networks | &plan.used_names())?;
-
-        for network in plan.used() {
-            if let Some(warning) = plan
-                .create(network, &outline, &host, self.env)
-                .await?
-                .warning
-            {
-                self.say(&format!("WARNING: {warning}"));
-            }
-        }
-        Ok(())
-    }
-
-    /// Gives up the networks and the services that the target no longer has on this server.
-    pub(super) async fn release_networks(&self) -> Outcome {
-        let outline = self.outline()?;
-        let placed = self.placed_services();
-        let previous = SavedProject::read(self.project)?
-            .unwrap_or_default()
-            .networks;
-
-        let host = self.host_networking().await?;
-        let plan = NetworkPlan::new(&outline, &placed, &host)?;
-
-        // A service that is left alone may be on a network that the project has since dropped.
-        let has_containers = |name: &&String| {
-            host.docker_networks
-                .get(*name)
-                .is_some_and(|network| !network.containers.is_empty())
-        };
-        let occupied: BTreeSet<String> = previous.iter().filter(has_containers).cloned().collect();
-
-        plan.remove_outdated(&(&previous - &occupied), self.env)
+        for container in attached {
+            run(docker([
+                "network",
+                "disconnect",
+                "--force",
+                network,
+                &container.id,
+            ]))
             .await?;
-        self.save_placement(&outline, placed, &occupied | &plan.used_names())
+        }
+        engine::remove_network(network).await?;
+        host_networks::release_network(network, agent.env).await?;
     }
 
-    fn save_placement(
-        &self,
-        outline: &Project,
-        allowed: Services,
-        networks: BTreeSet<String>,
-    ) -> Outcome {
-        let record = SavedProject {
-            host: Some(self.host.clone()),
-            here: allowed.clone(),
-            elsewhere: &outline.service_names() - &allowed,
-            services: outline.service_names(),
-            networks,
-            placement: SavedPlacement {
-                directory: self.directories.project.clone(),
-                allowed,
-                names: outline.dns_names(),
-                // Each deployment creates the networks that are missing.
-                network_requests: Vec::new(),
-            },
-            ..SavedProject::default()
-        };
+    Ok(())
+}
 
-        record.write_record(self.project)
+/// Returns the record of a project on this server, changed for a deployment.
+async fn placement(
+    agent: &Agent<'_>,
+    outline: &Project,
+    allowed: Services,
+) -> Result<SavedProject, Failure> {
+    let previous = SavedProject::read(agent.project)?.unwrap_or_default();
+    let mut record = SavedProject {
+        host: Some(agent.host.clone()),
+        here: allowed.clone(),
+        elsewhere: &outline.service_names() - &allowed,
+        services: outline.service_names(),
+        networks: previous.networks,
+        ..SavedProject::default()
+    };
+
+    // No request for a network is saved, because each deployment creates those that are missing.
+    record
+        .placement
+        .directory
+        .clone_from(&agent.directories().await?.project);
+    (record.placement.allowed, record.placement.names) = (allowed, outline.dns_names());
+    record.placement.taken_over = previous.placement.taken_over;
+    Ok(record)
+}
+
+pub(super) async fn fence(agent: &Agent<'_>, services: &Services) -> Outcome {
+    let mut record = match SavedProject::read(agent.project)? {
+        Some(record) => record,
+        None => {
+            let present = containers::select(agent, |_| true)
+                .await?
+                .into_iter()
+                .map(|container| container.service);
+            placement(agent, &Project::default(), present.collect()).await?
+        }
+    };
+
+    record
+        .placement
+        .allowed
+        .retain(|name| !services.contains(name));
+    record.write_record(agent.project)
+}
+
+pub(super) async fn create(agent: &Agent<'_>, query: &NetworkQuery, allowed: Services) -> Outcome {
+    let (outline, host) = describe(agent, query).await?;
+    let mut plan = NetworkPlan::new(&outline, &query.placed, &host)?;
+    plan.outdated.clear();
+
+    let mut record = placement(agent, &outline, allowed).await?;
+    let is_new = !record.networks.is_superset(&plan.used_names()) || record.networks.is_empty();
+    record.networks.extend(plan.used_names());
+    record.write_record(agent.project)?;
+
+    let mut warnings = if is_new {
+        plan.warnings.clone()
+    } else {
+        Vec::new()
+    };
+    for network in plan.used() {
+        warnings.extend(
+            plan.create(network, &outline, &host, agent.env)
+                .await?
+                .warning,
+        );
     }
+    for warning in warnings {
+        agent.say(&format!("WARNING: {warning}"));
+    }
+    Ok(())
+}
+
+/// Gives up the networks and the services that the server no longer has.
+pub(super) async fn finish(
+    agent: &Agent<'_>,
+    query: &NetworkQuery,
+    fences_directory: bool,
+) -> Outcome {
+    let (outline, host) = describe(agent, query).await?;
+    let plan = NetworkPlan::new(&outline, &query.placed, &host)?;
+    let mut record = placement(agent, &outline, query.placed.clone()).await?;
+
+    // A service that is left alone may be on a network that the project has since dropped.
+    let has_containers = |name: &&String| {
+        host.docker_networks
+            .get(*name)
+            .is_some_and(|network| !network.containers.is_empty())
+    };
+    let occupied: BTreeSet<String> = record
+        .networks
+        .iter()
+        .filter(has_containers)
+        .cloned()
+        .collect();
+    plan.remove_outdated(&(&record.networks - &occupied), agent.env)
+        .await?;
+    record.networks = &occupied | &plan.used_names();
+
+    if query.is_fenced {
+        record
+            .placement
+            .taken_over
+            .extend(&query.placed - &query.left_alone);
+    }
+    record.write_record(agent.project)?;
+
+    // The daemon and the networks still keep the old version from starting.
+    if fences_directory
+        && let Err(failure) =
+            former::fence_directory(agent, &record.placement.directory, &record).await
+    {
+        agent.say(&format!("WARNING: {}", failure.text));
+    }
+    Ok(())
 }

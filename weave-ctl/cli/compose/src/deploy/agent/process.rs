@@ -5,23 +5,30 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Stdio;
 
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::unix::pipe;
 use tokio::process::Command;
-use weave_client::output::{note, plain};
+use weave_client::output::plain;
+use weave_release::directories::Directories;
+use weave_release::share::Share;
 
-use super::Agent;
-use super::model::Directories;
-use crate::deploy::share::{DIRECTORY_VARIABLE, HOME_VARIABLE, Share, entries};
+use crate::deploy::references::{DIRECTORY_VARIABLE, HOME_VARIABLE};
 use crate::program::Compose;
 use crate::{Failure, Outcome, ProjectSelection, engine};
 
 /// Number of a failed program's last lines that its error repeats.
 const QUOTED_LINES: usize = 3;
 
-/// Prints a line of a server for the user.
-pub(super) fn say(host: &str, line: &str) {
-    note(&format!("{host}: {line}"));
+/// Kills a process group unless it has ended. Docker's client would leave its plugin running, and with
+/// it the project's lock.
+struct GroupGuard(Option<Pid>);
+
+impl Drop for GroupGuard {
+    fn drop(&mut self) {
+        self.0.map(|group| killpg(group, Signal::SIGKILL));
+    }
 }
 
 /// Returns a `docker` command for the engine that weave serves, whatever the user's context is.
@@ -53,8 +60,9 @@ pub(super) async fn run_with(mut command: Command, mut on_line: impl FnMut(&str)
         .get_program()
         .to_string_lossy()
         .into_owned();
-    let spawned = command.stdin(Stdio::null()).kill_on_drop(true).spawn();
+    let spawned = command.stdin(Stdio::null()).process_group(0).spawn();
     let mut child = spawned.map_err(|error| failure!("Cannot run {program}: {error}"))?;
+    let mut guard = GroupGuard(child.id().map(|id| Pid::from_raw(id.cast_signed())));
     // The command holds the other end of the pipe.
     drop(command);
 
@@ -73,7 +81,10 @@ pub(super) async fn run_with(mut command: Command, mut on_line: impl FnMut(&str)
         last.drain(..last.len().saturating_sub(QUOTED_LINES));
     }
 
-    if !child.wait().await.map_err(Failure::error)?.success() {
+    let status = child.wait().await.map_err(Failure::error)?;
+    guard.0 = None;
+
+    if !status.success() {
         bail!("Docker reports an error:{}", String::from_iter(last));
     }
     Ok(())
@@ -114,8 +125,11 @@ pub(super) fn compose_with_model(
         command.envs(&service.variables);
 
         // Compose would give a variable without a value the one that it has on this server.
-        let unset =
-            entries(&service.definition()["environment"]).filter(|(_, value)| value.is_null());
+        let unset = service
+            .definition()
+            .environment
+            .iter()
+            .filter(|(_, value)| value.is_none());
         for (name, _) in unset.filter(|(name, _)| !["HOME", "PATH"].contains(&name.as_str())) {
             command.env_remove(name);
         }
@@ -128,30 +142,4 @@ pub(super) fn compose_with_model(
         .env("COMPOSE_IGNORE_ORPHANS", "true")
         .env_remove("COMPOSE_REMOVE_ORPHANS");
     command
-}
-
-impl Agent<'_> {
-    pub(super) async fn compose(&mut self) -> Result<Compose, Failure> {
-        let compose = match self.compose.take() {
-            Some(compose) => compose,
-            None => find_compose(self.project).await?,
-        };
-
-        Ok(self.compose.insert(compose).clone())
-    }
-
-    /// Returns a Compose command for the target, whose model is in this file.
-    pub(super) async fn compose_command(&mut self, model: &Path) -> Result<Command, Failure> {
-        Ok(compose_with_model(
-            &self.compose().await?,
-            model,
-            &self.target,
-            &self.directories,
-        ))
-    }
-
-    /// Runs a program, and shows its output to the user.
-    pub(super) async fn run_shown(&self, command: Command) -> Outcome {
-        run_with(command, |line| self.say(line)).await
-    }
 }

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::Agent;
+use weave_release::container::ContainerState;
+use weave_release::health::{Expectation, Observation, Verdict};
+
+use super::context::Agent;
 use super::process::{docker, run_with};
-use crate::deploy::health::{Observation, Verdict, judge};
-use crate::engine::{ContainerState, ServiceContainer};
+use crate::Outcome;
+use crate::engine::{self, ServiceContainer};
 use crate::project::{Services, join};
-use crate::{Failure, Outcome};
 
 /// Bounds of the time between two looks at the containers, which grows with the wait.
 const SHORTEST_INTERVAL: Duration = Duration::from_millis(50);
@@ -19,107 +21,82 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(20);
 /// Number of a failed container's last lines that are shown.
 const LOG_LINES: &str = "20";
 
-impl Agent<'_> {
-    /// Waits until the target's containers of some services are ready, all at the same time.
-    pub(super) async fn await_ready(&mut self, services: &Services, pause: Duration) -> Outcome {
-        let start = Instant::now();
-        let mut next_report = FIRST_REPORT;
-        let mut initial_restarts = BTreeMap::new();
+/// Waits until some services are ready, all at the same time.
+pub(super) async fn await_ready(
+    agent: &Agent<'_>,
+    expectations: &BTreeMap<String, Expectation>,
+) -> Outcome {
+    let start = Instant::now();
+    let mut next_report = FIRST_REPORT;
+    let mut initial_restarts = BTreeMap::new();
 
-        loop {
-            let mut containers = self.containers_of(services).await?;
-            containers.retain(|container| self.is_up_to_date(container));
+    loop {
+        let all =
+            engine::containers_of(agent.project, |name| expectations.contains_key(name)).await?;
+        let mut undecided = Services::new();
 
-            if let Some(name) = services.iter().find(|name| {
-                containers
-                    .iter()
-                    .all(|container| container.service != **name)
-            }) {
+        for (name, expectation) in expectations {
+            let mut containers = all
+                .iter()
+                .filter(|container| {
+                    container.facts.service == *name && expectation.is_about(&container.facts)
+                })
+                .peekable();
+            if containers.peek().is_none() {
                 bail!("{name} has no container.");
             }
 
-            let mut undecided = Services::new();
-            for container in &containers {
+            for container in containers {
+                let facts = if expectation.ports.is_empty() {
+                    container.facts.clone()
+                } else {
+                    container.with_ports()
+                };
                 let initial = *initial_restarts
-                    .entry(container.id.clone())
-                    .or_insert(container.restarts);
+                    .entry(facts.id.clone())
+                    .or_insert(facts.restarts);
                 let seen = Observation {
                     elapsed: start.elapsed(),
-                    restarts: container.restarts.saturating_sub(initial),
+                    restarts: facts.restarts.saturating_sub(initial),
                 };
 
-                match judge(container, self.lifetime(&container.service), pause, seen) {
+                match expectation.judge(&facts, seen) {
                     Verdict::Ready => {}
-                    Verdict::Undecided if self.failed.contains(&container.id) => {
-                        bail!("{} has failed.", container.service)
-                    }
-                    Verdict::Undecided => drop(undecided.insert(container.service.clone())),
+                    Verdict::Undecided => undecided.extend([name.clone()]),
                     Verdict::Failed(problem) => {
-                        self.failed.insert(container.id.clone());
-                        bail!(
-                            "{} {problem}.{}",
-                            container.service,
-                            last_lines(container).await
-                        );
+                        bail!("{name} {problem}.{}", last_lines(container).await)
                     }
                 }
             }
-
-            if undecided.is_empty() {
-                return Ok(());
-            }
-            if start.elapsed() >= next_report {
-                self.say(&format!("Waiting for {}", join(&undecided, ", ")));
-                next_report += REPORT_INTERVAL;
-            }
-            tokio::time::sleep((start.elapsed() / 20).clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL))
-                .await;
         }
+
+        if undecided.is_empty() {
+            return Ok(());
+        }
+        if start.elapsed() >= next_report {
+            agent.say(&format!("Waiting for {}", join(&undecided, ", ")));
+            next_report += REPORT_INTERVAL;
+        }
+        tokio::time::sleep((start.elapsed() / 20).clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL)).await;
     }
+}
 
-    /// Lets the user know that some services are still starting, for as long as `work` takes.
-    pub(super) async fn while_reporting(
-        &self,
-        services: &Services,
-        work: impl Future<Output = Outcome>,
-    ) -> Outcome {
-        let reports = async {
-            loop {
-                tokio::time::sleep(REPORT_INTERVAL / 2).await;
-                self.say(&format!("Still starting {}", join(services, ", ")));
-            }
-        };
-
-        tokio::select! {
-            outcome = work => outcome,
-            never = reports => never,
+/// Repeats a line for the user, for as long as `work` takes.
+pub(super) async fn while_saying(
+    agent: &Agent<'_>,
+    line: &str,
+    work: impl Future<Output = Outcome>,
+) -> Outcome {
+    let reports = async {
+        loop {
+            tokio::time::sleep(REPORT_INTERVAL / 2).await;
+            agent.say(line);
         }
-    }
+    };
 
-    /// Adds the output of the containers that may have made Compose fail.
-    pub(super) async fn with_last_lines(
-        &self,
-        mut failure: Failure,
-        services: &Services,
-    ) -> Failure {
-        let Ok(containers) = self.containers_of(services).await else {
-            return failure;
-        };
-
-        for container in containers {
-            let has_failed = matches!(
-                container.state,
-                ContainerState::Exited(1..)
-                    | ContainerState::Unhealthy
-                    | ContainerState::Restarting
-            );
-
-            if has_failed && self.is_up_to_date(&container) {
-                failure.text += &last_lines(&container).await;
-            }
-        }
-
-        failure
+    tokio::select! {
+        outcome = work => outcome,
+        never = reports => never,
     }
 }
 
@@ -127,7 +104,7 @@ impl Agent<'_> {
 async fn last_lines(container: &ServiceContainer) -> String {
     let mut lines: Vec<String> = Vec::new();
     let read = run_with(
-        docker(["logs", "--tail", LOG_LINES, &container.id]),
+        docker(["logs", "--tail", LOG_LINES, &container.facts.id]),
         |line| lines.push(format!("\n> {line}")),
     )
     .await;
@@ -137,11 +114,13 @@ async fn last_lines(container: &ServiceContainer) -> String {
     let log = lines.concat();
 
     let mut text = match read {
-        Ok(()) if log.is_empty() => format!("\n{} has printed nothing.", container.service),
-        _ => format!("\nThe last lines of {}:{log}", container.service),
+        Ok(()) if log.is_empty() => format!("\n{} has printed nothing.", container.facts.service),
+        _ => format!("\nThe last lines of {}:{log}", container.facts.service),
     };
 
-    if container.state == ContainerState::Unhealthy && !container.check_output.trim().is_empty() {
+    if container.facts.state == ContainerState::Unhealthy
+        && !container.check_output.trim().is_empty()
+    {
         text += "\nIts health check says:";
         let lines = container.check_output.trim().lines().take(5);
         text.extend(

@@ -1,19 +1,22 @@
 //! Gathers the inputs of each image that a project builds.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
+use weave_release::goal;
+use weave_release::image::is_same_name;
+use weave_release::tree::{Access, ContentHash, Tree, TreeEntry, change_access, resolve};
 
 use super::contents::{Contents, Visit, cannot_read};
 use super::dockerignore::DockerIgnore;
 use super::git::Listing;
-use super::{Bundle, Source};
+use super::reader::ProjectReader;
+use crate::deploy::cutting::{image_name, own_copies};
 use crate::deploy::protocol::Build;
-use crate::deploy::share::{entries, image_name, own_copies};
-use crate::deploy::tree::{Access, Tree, TreeEntry, forget_owners, resolve};
+use crate::deploy::references::entries;
 use crate::project::{Project, unescape};
 use crate::{Failure, Outcome, checksum};
 
@@ -24,64 +27,83 @@ const DOCKERFILE: &str = "/service/build/dockerfile";
 #[derive(Clone, Debug, Default)]
 pub(in crate::deploy) struct Recipe {
     pub build: Build,
-    /// Hash of all inputs that weave can see. An image that was built from the same is used again.
-    pub inputs: String,
-    /// Whether the build has other inputs, or asks to be repeated.
-    pub is_always_run: bool,
+    pub planned: goal::Recipe,
     /// Images that the Dockerfile starts from or copies from.
     pub bases: BTreeSet<String>,
-    /// Those of them that the project builds too.
-    pub prerequisites: BTreeSet<String>,
+    /// Like the trees of the build, but as any clone has them.
+    usual_trees: BTreeMap<String, (ContentHash, PathBuf)>,
 }
 
-impl Source {
+/// Reads the builds of a project.
+pub(super) struct BuildReader<'a> {
+    pub reader: &'a ProjectReader,
+    /// The selected services, and then all.
+    pub projects: [&'a Project; 2],
+    /// Mode and owner of the Compose file.
+    pub checkout: Access,
+    pub contents: &'a mut Contents,
+    /// By the names of their images.
+    pub recipes: BTreeMap<String, Recipe>,
+}
+
+/// Returns the project and the service that build an image.
+pub(super) fn builder_of<'a>(
+    projects: [&'a Project; 2],
+    image: &str,
+) -> Option<(&'a Project, &'a String)> {
+    projects.into_iter().find_map(|project| {
+        let mut services = entries(&project.document["services"]);
+        let (name, _) = services.find(|(name, service)| {
+            service["build"].is_object() && is_same_name(&image_name(project, name), image)
+        })?;
+
+        Some((project, name))
+    })
+}
+
+impl BuildReader<'_> {
     /// Adds the recipe of an image and of its prerequisites. Returns whether the project builds it.
-    pub(super) async fn add_recipe(
-        &self,
-        image: &str,
-        bundle: &mut Bundle,
-        dependents: &[&str],
-    ) -> Result<bool, Failure> {
-        let Some((project, service)) = self.builder_of(image) else {
+    pub async fn add(&mut self, image: &str, dependents: &[&str]) -> Result<bool, Failure> {
+        let Some((project, service)) = builder_of(self.projects, image) else {
             return Ok(false);
         };
-        if bundle.recipes.contains_key(image) {
+        if self.recipes.contains_key(image) {
             return Ok(true);
         }
 
-        let mut recipe = self.read_recipe(project, service, image, &mut bundle.contents)?;
+        let mut recipe = self.read_recipe(project, service, image)?;
         // Like BuildKit's cache, the hash doesn't depend on the values of secrets.
         let trees = recipe
-            .build
-            .trees
+            .usual_trees
             .iter()
             .filter(|(pointer, _)| pointer.starts_with("/service"));
         let mut inputs = vec![json!([recipe.build.model, trees.collect::<Vec<_>>()])];
-        recipe.build.variables = self.variables_of(&mut recipe.build.model).await?;
+        recipe.build.variables = self.reader.variables_of(&mut recipe.build.model).await?;
 
         // An image may start from an older one of its own name.
         let chain = [dependents, &[image]].concat();
         for base in &recipe.bases {
-            let is_circular = chain.iter().any(|other| is_same_image(other, base));
+            let is_circular = chain.iter().any(|other| is_same_name(other, base));
 
-            if !is_circular && Box::pin(self.add_recipe(base, bundle, &chain)).await? {
-                recipe.prerequisites.insert(base.clone());
-                inputs.push(json!(bundle.recipes[base].inputs));
-                recipe.is_always_run |= bundle.recipes[base].is_always_run;
+            if !is_circular && Box::pin(self.add(base, &chain)).await? {
+                let prerequisite = &self.recipes[base].planned;
+
+                inputs.push(json!(prerequisite.inputs));
+                recipe.planned.is_always_run |= prerequisite.is_always_run;
+                recipe.planned.prerequisites.insert(base.clone());
             }
         }
 
-        recipe.inputs = checksum(&json!(inputs).to_string());
-        bundle.recipes.insert(image.to_owned(), recipe);
+        recipe.planned.inputs = checksum(&json!(inputs).to_string());
+        self.recipes.insert(image.to_owned(), recipe);
         Ok(true)
     }
 
     fn read_recipe(
-        &self,
+        &mut self,
         project: &Project,
         service: &str,
         image: &str,
-        contents: &mut Contents,
     ) -> Result<Recipe, Failure> {
         let definition = &project.document["services"][service];
         let settings = &definition["build"];
@@ -95,9 +117,12 @@ impl Source {
 
         let mut reader = RecipeReader {
             recipe: Recipe {
-                is_always_run: settings["no_cache"] == true
-                    || settings["pull"] == true
-                    || definition["pull_policy"] == "build",
+                planned: goal::Recipe {
+                    is_always_run: settings["no_cache"] == true
+                        || settings["pull"] == true
+                        || definition["pull_policy"] == "build",
+                    ..goal::Recipe::default()
+                },
                 build: Build {
                     service: service.to_owned(),
                     model: model.clone(),
@@ -105,7 +130,8 @@ impl Source {
                 },
                 ..Recipe::default()
             },
-            contents,
+            checkout: self.checkout,
+            contents: self.contents,
         };
         reader.read_context(settings)?;
 
@@ -135,6 +161,7 @@ impl Source {
 
 struct RecipeReader<'a> {
     recipe: Recipe,
+    checkout: Access,
     contents: &'a mut Contents,
 }
 
@@ -143,7 +170,7 @@ impl RecipeReader<'_> {
         let context = PathBuf::from(unescape(settings["context"].as_str().unwrap_or_default()));
         if !context.is_absolute() {
             // The builder fetches a URL itself.
-            self.recipe.is_always_run = true;
+            self.recipe.planned.is_always_run = true;
             return Ok(());
         }
         Listing::of(&context)?;
@@ -219,7 +246,7 @@ impl RecipeReader<'_> {
                 self.set(pointer, json!(format!("docker-image://{image}")));
                 self.recipe.bases.insert(image);
             }
-            None => self.recipe.is_always_run = true,
+            None => self.recipe.planned.is_always_run = true,
         }
 
         Ok(())
@@ -238,8 +265,17 @@ impl RecipeReader<'_> {
     /// Lets a tree take the place of the path at `pointer`.
     fn add_tree(&mut self, pointer: &str, mut tree: Tree, path: &str) -> Outcome {
         // A builder gives all files to root.
-        forget_owners(&mut tree, |_| true);
+        change_access(&mut tree, |access| Access {
+            owner: None,
+            ..access
+        });
         let hash = self.contents.add_tree(&tree)?;
+
+        change_access(&mut tree, |access| access.in_any_clone(self.checkout));
+        let usual = ContentHash::of(&serde_json::to_vec(&tree).map_err(Failure::error)?);
+        self.recipe
+            .usual_trees
+            .insert(pointer.to_owned(), (usual, path.into()));
 
         self.recipe
             .build
@@ -302,10 +338,6 @@ fn bases(dockerfile: &str, arguments: &Value) -> BTreeSet<String> {
     }
 
     found
-}
-
-pub(super) fn is_same_image(one: &str, other: &str) -> bool {
-    one.trim_end_matches(":latest") == other.trim_end_matches(":latest")
 }
 
 #[cfg(test)]

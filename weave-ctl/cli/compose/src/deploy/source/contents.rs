@@ -6,8 +6,10 @@ use std::io;
 
 use std::path::{Path, PathBuf};
 
+use weave_release::tree::{ContentHash, Tree, TreeEntry, resolve};
+
 use crate::Failure;
-use crate::deploy::tree::{Access, ContentHash, Tree, TreeEntry, resolve};
+use crate::deploy::disk::{access_of, hash_file};
 
 /// What to do with an entry of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +61,7 @@ impl Contents {
         tree: &mut Tree,
     ) -> Result<(), Failure> {
         let path = resolve(root, relative);
-        let access = Access::of(metadata);
+        let access = access_of(metadata);
 
         let entry = if metadata.is_symlink() {
             TreeEntry::Link {
@@ -125,7 +127,7 @@ impl Contents {
             return Ok(hash.clone());
         }
 
-        let hash = ContentHash::of_file(path).map_err(cannot_read(path))?;
+        let hash = hash_file(path).map_err(cannot_read(path))?;
         self.hashes.insert(path.to_owned(), hash.clone());
         self.by_hash
             .insert(hash.clone(), Content::File(path.to_owned()));

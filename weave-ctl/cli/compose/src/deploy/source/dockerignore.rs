@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use globset::{GlobBuilder, GlobSet};
 
 use super::contents::Visit;
-use crate::deploy::tree::resolve;
+use weave_release::tree::resolve;
 
 #[derive(Default)]
 pub(super) struct DockerIgnore {

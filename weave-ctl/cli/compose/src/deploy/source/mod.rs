@@ -9,109 +9,60 @@ mod dockerignore;
 mod git;
 mod mounts;
 mod paths;
+mod reader;
 mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use weave_release::goal::{Checkout, ImageSource, ProjectIdentity, PullPolicy, Sources};
+use weave_release::ledger::Ledger;
+use weave_release::share::{ServiceShare, Share};
+use weave_release::snapshot::Snapshot;
+use weave_release::tree::resolve;
+
 pub(super) use self::builds::Recipe;
+use self::builds::{BuildReader, builder_of};
 pub(super) use self::contents::{Content, Contents};
+pub(super) use self::git::ignored;
 use self::mounts::MountReader;
-use self::paths::LocalPaths;
-pub(super) use self::settings::{Settings, private_hash};
-use super::images::{ImageNeed, Renewal};
-use super::ledger::Origin;
-use super::share::{self, ServiceShare, Share, image_name, rename_variables};
-use super::tree::resolve;
-use crate::files::ComposeFiles;
+use self::reader::ProjectReader;
+use super::cutting::{self, ServiceDraft};
+use super::disk::{is_this_machine, private_hash};
 use crate::host_map::{HostMap, short_name};
 use crate::placement::{Placement, ServiceChoice};
-use crate::program::{AS_JSON, Compose};
-use crate::project::{Project, Services, join};
-use crate::{Failure, Outcome, ProjectSelection};
+use crate::program::AS_JSON;
+use crate::project::{Project, Service, Services, join};
+use crate::{Failure, Outcome, ProjectSelection, checksum};
 
-/// Compose, set up to read a project on this machine.
-struct ProjectReader {
-    compose: Compose,
-    files: ComposeFiles,
-    paths: LocalPaths,
+/// What the commands that deploy nothing need to know of a project.
+pub(super) struct Outline {
+    pub identity: ProjectIdentity,
+    pub hosts: HostMap,
+    /// The project's directory, as the user has reached it.
+    pub directory: PathBuf,
+    /// Docker's names of the project's volumes, each with whether it is external.
+    pub volumes: BTreeMap<String, bool>,
 }
 
-impl ProjectReader {
-    /// Runs `read` with Docker's plugin. Looking for another Compose takes as long as reading a
-    /// project, so that only happens after a failure.
-    async fn with<T>(
-        selection: &ProjectSelection,
-        read: impl AsyncFn(Self) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
-        let attempt = async |compose| read(Self::new(compose).await?).await;
+impl Outline {
+    /// Unlike a deployment, this works without the project's secrets.
+    pub async fn read(selection: &ProjectSelection) -> Result<Self, Failure> {
+        ProjectReader::with(selection, async |mut reader| {
+            let (project, hosts) = reader.read_without_secrets().await?;
+            let volumes = project.volumes.into_values().flatten();
 
-        match attempt(Compose::plugin(selection)).await {
-            Ok(result) => Ok(result),
-            Err(failure) => match Compose::find(selection).await? {
-                compose if compose.is_plugin() => Err(paths::unmarked(failure)),
-                compose => attempt(compose).await.map_err(paths::unmarked),
-            },
-        }
-    }
-
-    async fn new(mut compose: Compose) -> Result<Self, Failure> {
-        compose.load_settings().await?;
-        let mut files = ComposeFiles::find(&compose.selection)?;
-        let paths = LocalPaths::mark(&mut compose, &mut files)?;
-
-        Ok(Self {
-            compose,
-            files,
-            paths,
+            Ok(Self {
+                identity: reader.identity(&project.name, &hosts)?,
+                volumes: volumes
+                    .map(|volume| (volume.name, volume.external))
+                    .collect(),
+                directory: reader.paths.directory,
+                hosts,
+            })
         })
+        .await
     }
-
-    async fn read_with_hosts(
-        &self,
-        read: impl AsyncFn(&[PathBuf]) -> Result<Project, Failure>,
-    ) -> Result<(Project, HostMap), Failure> {
-        let (project, Some(hosts)) = HostMap::read_with(&self.files, read).await? else {
-            bail!(
-                "The project doesn't say where its services run. Add this to its Compose file, or save it as weave.yaml:\n  \
-                 x-weave:\n    hosts:\n      host1: [SERVICE, SERVICE]\n      host2: [SERVICE]"
-            );
-        };
-
-        Ok((self.paths.portable(project)?, hosts))
-    }
-}
-
-/// Returns a project's name and servers. Unlike a deployment, this works without its secrets.
-pub(super) async fn identify(selection: &ProjectSelection) -> Result<(String, HostMap), Failure> {
-    ProjectReader::with(selection, async |mut reader| {
-        loop {
-            let failure = match reader
-                .read_with_hosts(async |list| reader.compose.read(list).await)
-                .await
-            {
-                Ok((project, hosts)) => return Ok((project.name, hosts)),
-                Err(failure) => failure,
-            };
-
-            // A number is valid in most places, such as ports.
-            let environment = &mut reader.compose.environment;
-            match required_variable(&failure.text) {
-                Some(name) if environment.iter().all(|(other, _)| other != name) => {
-                    environment.push((name.to_owned(), "1".into()));
-                }
-                _ => return Err(failure),
-            }
-        }
-    })
-    .await
-}
-
-/// Returns the variable whose absence Compose reports.
-fn required_variable(message: &str) -> Option<&str> {
-    let (_, rest) = message.split_once("required variable ")?;
-
-    Some(rest.split_once(" is missing")?.0)
 }
 
 /// A project that is about to be deployed.
@@ -127,16 +78,14 @@ pub(super) struct Source {
     pub warnings: Vec<String>,
 }
 
-/// The shares of all servers, and the files that go with them.
+/// The files and the builds that go with a release.
 #[derive(Default)]
 pub(super) struct Bundle {
-    /// In the order of the servers.
-    pub shares: Vec<Share>,
     /// How to build each image that the project builds, by its name.
     pub recipes: BTreeMap<String, Recipe>,
     pub contents: Contents,
-    /// Mounted files that Git doesn't track, relative to the project's directory.
-    pub untracked: BTreeSet<PathBuf>,
+    /// Read-only files that Git doesn't track, relative to the project's directory.
+    private: BTreeSet<PathBuf>,
     /// Paths that don't travel, because they are a developer's data.
     pub withheld: BTreeSet<PathBuf>,
 }
@@ -200,8 +149,8 @@ impl Source {
         &self.reader.paths.directory
     }
 
-    pub fn host_names(&self) -> Vec<String> {
-        self.hosts.0.keys().cloned().collect()
+    pub fn identity(&self) -> Result<ProjectIdentity, Failure> {
+        self.reader.identity(self.name(), &self.hosts)
     }
 
     /// Returns the services that may connect to this one.
@@ -251,86 +200,205 @@ impl Source {
         Ok(())
     }
 
-    /// Reads the files of the services that `is_wanted` accepts, and divides those services among
-    /// the servers.
-    pub async fn bundle(
+    /// Reads the files and the builds of the selected services that `is_wanted` accepts, and divides those
+    /// services among the servers.
+    pub async fn read(
         &self,
-        is_wanted: impl Fn(&str, &ServiceShare) -> bool,
-    ) -> Result<Bundle, Failure> {
-        let mut bundle = Bundle::default();
+        is_wanted: impl Fn(&str, &Service) -> bool,
+    ) -> Result<(Sources, Bundle), Failure> {
+        let checkout = self.reader.checkout_access()?;
+        let mut contents = Contents::default();
         let mut services = BTreeMap::new();
 
-        let mut mounts = MountReader::new(self.directory(), &self.whole, &mut bundle)?;
-        for (name, service) in &self.selected.services {
-            let mut share = ServiceShare::of(&self.selected, &self.whole, name, service);
+        let mut mounts = MountReader::new(self.directory(), &self.whole, checkout, &mut contents)?;
+        for (name, service) in self
+            .selected
+            .services
+            .iter()
+            .filter(|(name, service)| is_wanted(name, service))
+        {
+            let mut draft = ServiceDraft::of(&self.selected, &self.whole, name, service);
 
-            if is_wanted(name, &share) {
-                share.files = mounts.read_all(&share.model)?;
-                share.variables = self.variables_of(&mut share.model).await?;
-                services.insert(name, share);
+            draft.share.files = mounts.read_all(&draft.model)?;
+            draft.share.variables = self.reader.variables_of(&mut draft.model).await?;
+            services.insert(name, draft.finish(name)?);
+        }
+        let mounted = mounts.found;
+
+        let mut builds = BuildReader {
+            reader: &self.reader,
+            projects: self.projects(),
+            checkout,
+            contents: &mut contents,
+            recipes: BTreeMap::new(),
+        };
+        for service in services.values() {
+            builds.add(&service.definition().image, &[]).await?;
+        }
+        let recipes = builds.recipes;
+
+        let mut sources = Sources {
+            listings: mounted.listings,
+            ..self.divide(&services)?
+        };
+        for (name, recipe) in &recipes {
+            sources.images.entry(name.clone()).or_default().recipe = Some(recipe.planned.clone());
+        }
+        sources.checkout.commit = git::head(self.directory())?;
+        sources.checkout.ignored_overrides = self.reader.ignored_overrides()?;
+
+        Ok((
+            sources,
+            Bundle {
+                recipes,
+                contents,
+                private: mounted.private,
+                withheld: mounted.withheld,
+            },
+        ))
+    }
+
+    /// Returns the `named` services, or else all selected ones, as far as they name an image. Reads no file.
+    pub fn read_for_pull(&self, named: &[String]) -> Result<Sources, Failure> {
+        let mut services = BTreeMap::new();
+
+        for (name, service) in self
+            .selected
+            .services
+            .iter()
+            .filter(|(name, _)| named.is_empty() || named.contains(name))
+        {
+            if !service.image.is_empty() {
+                services.insert(
+                    name,
+                    ServiceDraft::of(&self.selected, &self.whole, name, service).finish(name)?,
+                );
             }
         }
 
-        for share in services.values() {
-            self.add_recipe(share.image_name(), &mut bundle, &[])
-                .await?;
+        let mut sources = self.divide(&services)?;
+        for (name, image) in &mut sources.images {
+            image.recipe = builder_of(self.projects(), name).map(|_| Default::default());
         }
+        Ok(sources)
+    }
 
-        let outline = share::outline(&self.whole);
+    fn projects(&self) -> [&Project; 2] {
+        [&self.selected, &self.whole]
+    }
+
+    fn divide(&self, services: &BTreeMap<&String, ServiceShare>) -> Result<Sources, Failure> {
+        let selected = self.selected.service_names();
+        let outline = cutting::outline(&self.whole);
+        let mut sources = Sources {
+            selection: self.is_partial.then(|| selected.clone()),
+            ..Sources::default()
+        };
+
         for (host, listed) in &self.hosts.0 {
             let mut share = Share {
                 outline: outline.clone(),
+                left_alone: listed - &selected,
                 ..Share::default()
             };
 
             for (name, service) in services.iter().filter(|(name, _)| listed.contains(**name)) {
-                let name_suffix = self.name_suffix(host, name);
                 share.services.insert(
                     (*name).clone(),
                     ServiceShare {
-                        name_suffix,
+                        name_suffix: self.name_suffix(host, name),
                         ..service.clone()
                     },
                 );
             }
-
-            share.left_alone = listed - &self.selected.service_names();
-            bundle.shares.push(share);
+            share.digest = checksum(&serde_json::to_string(&share).map_err(Failure::error)?);
+            sources.shares.insert(host.clone(), share);
         }
 
-        Ok(bundle)
-    }
+        for (name, service) in services {
+            let policy = match self.selected.services[*name].pull_policy.as_deref() {
+                None => PullPolicy::Unspecified,
+                Some("never") => PullPolicy::Never,
+                Some("missing" | "if_not_present") => PullPolicy::Missing,
+                Some("build") => PullPolicy::Build,
+                Some(_) => PullPolicy::Always,
+            };
 
-    /// Returns those of a server's present services that the deployment must not remove, although
-    /// they aren't selected.
-    pub fn unselected(&self, present: &Services) -> Services {
-        if self.is_partial {
-            present - &self.selected.service_names()
-        } else {
-            Services::new()
+            let image = sources
+                .images
+                .entry(service.definition().image.clone())
+                .or_insert(ImageSource {
+                    pull_policy: policy,
+                    recipe: None,
+                });
+            image.pull_policy = image.pull_policy.max(policy);
         }
+        Ok(sources)
     }
 
-    /// Returns the values of the secrets and configs in a model that come from variables.
-    async fn variables_of(
+    /// Adds the facts about the checkout that depend on what the servers have.
+    pub async fn examine_checkout(
         &self,
-        model: &mut serde_json::Value,
-    ) -> Result<BTreeMap<String, String>, Failure> {
-        let originals = rename_variables(model);
-        if originals.is_empty() {
-            return Ok(originals);
-        }
-
-        let ProjectReader { compose, files, .. } = &self.reader;
-        let values = compose
-            .variables(&files.sources, originals.values().map(String::as_str))
-            .await?;
-
-        let pairs = originals.into_iter().map(|(own, original)| match values.get(&original) {
-            Some(value) => Ok((own, paths::without_marks(value))),
-            None => Err(failure!("A secret or config needs the variable {original}. Set it in your shell or in .env.")),
+        sources: &mut Sources,
+        bundle: &Bundle,
+        snapshots: &[Snapshot],
+    ) -> Outcome {
+        let history = Ledger::merge(snapshots.iter().map(|snapshot| &snapshot.survey.ledger));
+        let is_deployed = snapshots.iter().all(|snapshot| {
+            let deployed = history
+                .current()
+                .and_then(|current| snapshot.survey.share_of(current));
+            deployed
+                .zip(sources.shares.get(&snapshot.host))
+                .is_some_and(|(deployed, own)| deployed.digest == own.digest)
         });
-        pairs.collect()
+        let checkout = &mut sources.checkout;
+
+        // Only before the first release can a server have secrets of its own, apart from a `.env` that
+        // somebody puts there out of habit.
+        let mut private = BTreeSet::from([PathBuf::from(".env")]);
+
+        // Asking Compose takes as long as the rest of a deployment that changes nothing.
+        if !is_deployed {
+            let (settings, env_files) = self.reader.settings().await?;
+            checkout.settings = Some(settings);
+
+            if history.current().is_none() {
+                private.extend(env_files.into_iter().chain(bundle.private.iter().cloned()));
+            }
+        }
+        self.hash_private_files(private, checkout)?;
+
+        if let Some((own, deployed)) = checkout
+            .commit
+            .as_ref()
+            .zip(history.latest().and_then(|release| release.commit.as_ref()))
+        {
+            checkout.has_deployed_commit = if own.id == deployed.id {
+                Some(true)
+            } else {
+                git::contains(self.directory(), deployed)?
+            };
+        }
+        if let Some(host) = self.hosts.0.keys().find(|host| is_this_machine(host)) {
+            checkout.on_server = Some((
+                host.clone(),
+                self.directory().canonicalize().map_err(Failure::error)?,
+            ));
+        }
+        Ok(())
+    }
+
+    fn hash_private_files(&self, paths: BTreeSet<PathBuf>, checkout: &mut Checkout) -> Outcome {
+        for path in paths {
+            let own = resolve(self.directory(), &path);
+            let hashes = checkout.private_files.entry(path).or_default();
+
+            for file in self.reader.compose.selection.env_files.iter().chain([&own]) {
+                hashes.extend(private_hash(file)?);
+            }
+        }
+        Ok(())
     }
 
     /// Replicas on a service's first server keep the names that Compose gives them.
@@ -356,87 +424,5 @@ impl Source {
             "-{}",
             name.replace(|c: char| !c.is_ascii_alphanumeric(), "-")
         )
-    }
-
-    /// Describes the image of a selected service, as if it came from a registry and no server needed it.
-    pub fn image_need(&self, service: &str) -> ImageNeed<'static> {
-        let definition = &self.selected.document["services"][service];
-
-        ImageNeed {
-            name: image_name(&self.selected, service),
-            platform: definition["platform"].as_str().map(str::to_owned),
-            recipe: None,
-            renewal: Renewal::of_policy(definition["pull_policy"].as_str().unwrap_or_default()),
-            servers: BTreeSet::new(),
-        }
-    }
-
-    /// Returns the images from registries that the `named` services use, or else all selected ones.
-    pub fn pulled_images(&self, named: &[String]) -> Vec<ImageNeed<'static>> {
-        let mut needs = BTreeMap::new();
-
-        for (index, listed) in self.hosts.0.values().enumerate() {
-            let selected = self
-                .selected
-                .services
-                .keys()
-                .filter(|name| listed.contains(*name));
-
-            for name in selected.filter(|name| named.is_empty() || named.contains(name)) {
-                let need = self.image_need(name);
-                if self.selected.document["services"][name]["image"].is_string() {
-                    needs
-                        .entry(need.name.clone())
-                        .or_insert(need)
-                        .servers
-                        .insert(index);
-                }
-            }
-        }
-
-        needs.into_values().collect()
-    }
-
-    pub fn builds(&self, image: &str) -> bool {
-        self.builder_of(image).is_some()
-    }
-
-    /// Returns the project and the service that build an image.
-    fn builder_of(&self, image: &str) -> Option<(&Project, &String)> {
-        [&self.selected, &self.whole]
-            .into_iter()
-            .find_map(|project| {
-                let mut services = share::entries(&project.document["services"]);
-                let (name, _) = services.find(|(name, service)| {
-                    service["build"].is_object()
-                        && builds::is_same_image(&image_name(project, name), image)
-                })?;
-
-                Some((project, name))
-            })
-    }
-
-    pub fn origin(&self) -> Result<Origin, Failure> {
-        if let Some(origin) = git::origin(self.directory())? {
-            return Ok(origin);
-        }
-
-        let machine = nix::unistd::gethostname().map_err(Failure::error)?;
-        Ok(Origin::Directory {
-            machine: machine.to_string_lossy().into_owned(),
-            path: self.directory().to_owned(),
-        })
-    }
-
-    /// Returns whether the project may have its name only from its directory.
-    pub fn is_named_after_directory(&self) -> bool {
-        let letters = |name: &str| {
-            name.to_lowercase()
-                .replace(|c: char| !c.is_ascii_alphanumeric(), "")
-        };
-        let directory = self.directory().file_name().unwrap_or_default();
-
-        self.reader.compose.selection.name.is_none()
-            && letters(&directory.to_string_lossy()) == letters(self.name())
     }
 }

@@ -11,27 +11,43 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use super::Bundle;
-use super::contents::{Visit, cannot_read};
+use weave_release::share::MountedTree;
+use weave_release::tree::{Access, ContentHash, Tree, change_access, in_project, resolve, spelled};
+
+use super::contents::{Contents, Visit, cannot_read};
 use super::git::Listing;
 use crate::Failure;
-use crate::deploy::share::{MountedTree, in_project, path_references};
-use crate::deploy::tree::{Access, forget_owners, resolve, spelled};
+use crate::deploy::disk::{access_of, is_unreadable};
+use crate::deploy::references::path_references;
 use crate::project::Project;
+
+/// What reading the mounts has found, besides the mounts themselves.
+#[derive(Default)]
+pub(super) struct MountedFiles {
+    pub listings: BTreeMap<ContentHash, Tree>,
+    /// Read-only files that Git doesn't track, relative to the project's directory.
+    pub private: BTreeSet<PathBuf>,
+    /// Paths that don't travel, because they are a developer's data.
+    pub withheld: BTreeSet<PathBuf>,
+}
 
 pub(super) struct MountReader<'a> {
     directory: &'a Path,
+    /// Mode and owner of the Compose file.
+    checkout: Access,
     /// Absolute paths that some service mounts writable.
     writable: BTreeSet<PathBuf>,
     known: BTreeMap<PathBuf, MountedTree>,
-    bundle: &'a mut Bundle,
+    contents: &'a mut Contents,
+    pub found: MountedFiles,
 }
 
 impl<'a> MountReader<'a> {
     pub fn new(
         directory: &'a Path,
         project: &Project,
-        bundle: &'a mut Bundle,
+        checkout: Access,
+        contents: &'a mut Contents,
     ) -> Result<Self, Failure> {
         let mounts = project
             .services
@@ -64,7 +80,9 @@ impl<'a> MountReader<'a> {
                 .map(|path| resolve(directory, path))
                 .collect(),
             known: BTreeMap::new(),
-            bundle,
+            checkout,
+            contents,
+            found: MountedFiles::default(),
         })
     }
 
@@ -95,7 +113,6 @@ impl<'a> MountReader<'a> {
         let listing = Listing::of(&root)?;
         let mut mount = MountedTree {
             is_live: true,
-            is_vetted: listing.is_some(),
             ..MountedTree::default()
         };
 
@@ -121,16 +138,16 @@ impl<'a> MountReader<'a> {
         let is_data =
             mount.is_live && self.is_writable(&root) && (is_ignored || is_unreadable(&root));
         if is_data && (metadata.is_dir() || metadata.len() > 0) {
-            mount.empty = metadata.is_dir().then(|| Access::of(&metadata));
+            mount.empty = metadata.is_dir().then(|| access_of(&metadata));
             if !is_empty_directory(&root) {
-                self.bundle.withheld.insert(relative.to_owned());
+                self.found.withheld.insert(relative.to_owned());
             }
             return Ok(mount);
         }
 
         let mut withheld = Vec::new();
         let writable = &self.writable;
-        let mut tree = self.bundle.contents.read_tree(&root, |entry| {
+        let mut tree = self.contents.read_tree(&root, |entry| {
             let path = root.join(entry);
             let is_ignored = listing
                 .as_ref()
@@ -149,27 +166,43 @@ impl<'a> MountReader<'a> {
                 Visit::Include
             }
         })?;
-        self.bundle.withheld.extend(withheld);
+        self.found.withheld.extend(withheld);
 
-        if !mount.is_live {
-            forget_owners(&mut tree, Access::is_public);
+        let is_untracked = |entry: &Path| {
+            listing
+                .as_ref()
+                .is_none_or(|listing| !listing.is_tracked(&resolve(&root, entry)))
+        };
+        let files = tree
+            .iter()
+            .filter(|(entry, kind)| kind.content_hash().is_some() && is_untracked(entry));
 
-            let files = tree.iter().filter(|(_, entry)| entry.file_hash().is_some());
-            let untracked = files.filter(|(entry, _)| match &listing {
-                Some(listing) => !listing.is_tracked(&resolve(&root, entry)),
-                None => mount.is_file,
-            });
-            self.bundle
-                .untracked
-                .extend(untracked.map(|(entry, _)| resolve(relative, entry)));
+        for (entry, _) in files {
+            if mount.is_live && self.is_writable(&resolve(&root, entry)) {
+                mount.untracked.insert(resolve(relative, entry));
+            } else if listing.is_some() || mount.is_file {
+                self.found.private.insert(resolve(relative, entry));
+            }
         }
 
         if mount.is_live && metadata.is_dir() && tree.len() == 1 {
-            mount.empty = Some(Access::of(&metadata));
-        } else {
-            mount.tree = Some(self.bundle.contents.add_tree(&tree)?);
+            mount.empty = Some(access_of(&metadata));
+            return Ok(mount);
         }
-        Ok(mount)
+        if !mount.is_live {
+            change_access(&mut tree, |access| Access {
+                owner: access.owner.filter(|_| !access.is_public()),
+                ..access
+            });
+        }
+
+        let hash = self.contents.add_tree(&tree)?;
+        self.found.listings.insert(hash.clone(), tree);
+        Ok(MountedTree {
+            tree: Some(hash),
+            checkout: Some(self.checkout),
+            ..mount
+        })
     }
 
     fn is_writable(&self, path: &Path) -> bool {
@@ -185,9 +218,4 @@ fn depth(path: &Path) -> usize {
 fn is_empty_directory(path: &Path) -> bool {
     path.read_dir()
         .is_ok_and(|mut entries| entries.next().is_none())
-}
-
-/// What the user cannot read was written by a container.
-fn is_unreadable(path: &Path) -> bool {
-    nix::unistd::access(path, nix::unistd::AccessFlags::R_OK) == Err(nix::errno::Errno::EACCES)
 }

@@ -8,10 +8,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
+use weave_release::tree::{resolve, spelled};
 
 use crate::Failure;
-use crate::deploy::share::{DIRECTORY_VARIABLE, HOME_VARIABLE};
-use crate::deploy::tree::{resolve, spelled};
+use crate::deploy::references::{DIRECTORY_VARIABLE, HOME_VARIABLE};
 use crate::files::ComposeFiles;
 use crate::program::Compose;
 use crate::project::{Project, escape, unescape};

@@ -4,42 +4,31 @@
 //! deploy over it.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde_json::Value;
 use weave_client::output::note;
+use weave_release::goal::Settings;
+use weave_release::tree::{in_project, spelled};
 
-use super::{ProjectReader, Source};
-use crate::deploy::share::{entries, in_project, items};
-use crate::deploy::tree::{ContentHash, spelled};
+use super::reader::ProjectReader;
+use crate::Failure;
+use crate::deploy::references::{entries, items};
 use crate::program::AS_JSON;
-use crate::{Failure, dotenv};
 
 /// Options of `config` for the project as it is written.
 const AS_WRITTEN: [&str; 3] = ["--no-interpolate", "--no-consistency", "--no-normalize"];
 /// Variables that say something about the deploying machine, and nothing about the project.
 const AMBIENT: [&str; 5] = ["COMPOSE_PROJECT_NAME", "HOME", "PATH", "PWD", "USER"];
 
-/// Names of variables, and paths of env files as a Compose file spells them.
-#[derive(Debug, Default)]
-pub(in crate::deploy) struct Settings {
-    /// Those that have a value, or exist.
-    pub present: BTreeSet<String>,
-    /// Those that the project uses, and that are not even empty.
-    pub absent: BTreeSet<String>,
-    /// Relative to the project's directory.
-    pub env_files: BTreeSet<PathBuf>,
-}
-
-impl Source {
-    pub async fn settings(&self) -> Result<Settings, Failure> {
+impl ProjectReader {
+    /// Also returns the env files of the services, relative to the project's directory.
+    pub async fn settings(&self) -> Result<(Settings, BTreeSet<PathBuf>), Failure> {
         let ProjectReader {
             compose,
             files,
             paths,
-        } = &self.reader;
+        } = self;
 
         // Each query fails for some projects with some versions of Compose, and only the second
         // shows variables that a service takes over by name.
@@ -80,11 +69,12 @@ impl Source {
             .await?;
         for name in names {
             match values.get(name) {
-                None => settings.absent.insert(name.to_owned()),
-                Some(value) => !value.is_empty() && settings.present.insert(name.to_owned()),
+                Some(value) if !value.is_empty() => settings.present.insert(name.to_owned()),
+                _ => settings.absent.insert(name.to_owned()),
             };
         }
 
+        let mut env_files = BTreeSet::new();
         let services = entries(&document["services"]);
         for entry in services.flat_map(|(_, service)| items(&service["env_file"])) {
             let path = entry
@@ -103,16 +93,11 @@ impl Source {
                 };
 
                 set.insert(spelled(&relative));
-                settings.env_files.insert(relative);
+                env_files.insert(relative);
             }
         }
 
-        Ok(settings)
-    }
-
-    /// Returns the files that `--env-file` names.
-    pub fn named_env_files(&self) -> &[PathBuf] {
-        &self.reader.compose.selection.env_files
+        Ok((settings, env_files))
     }
 }
 
@@ -151,26 +136,4 @@ fn taken_by_name(document: &Value) -> Vec<&str> {
     }
 
     names
-}
-
-/// Hashes a file without the line that `weave compose setup` may have added. Returns `None` if
-/// nothing else is there.
-pub(in crate::deploy) fn private_hash(path: &Path) -> io::Result<Option<ContentHash>> {
-    let content = match fs::read(path) {
-        Err(error)
-            if matches!(
-                error.kind(),
-                ErrorKind::NotFound | ErrorKind::IsADirectory | ErrorKind::NotADirectory
-            ) =>
-        {
-            return Ok(None);
-        }
-        content => content?,
-    };
-
-    let content = match String::from_utf8(content) {
-        Ok(text) => dotenv::without_our_line(&text).into_bytes(),
-        Err(binary) => binary.into_bytes(),
-    };
-    Ok((!content.trim_ascii().is_empty()).then(|| ContentHash::of(&content)))
 }
