@@ -146,6 +146,17 @@ impl Server {
         }
     }
 
+    /// Returns whether a share on the server has a file with this content.
+    pub(crate) fn has_released(&self, content: &str) -> bool {
+        let hash = ContentHash::of(content.as_bytes());
+        let trees = self.records.shares.values().flat_map(|share| share.trees());
+        let mut entries = trees
+            .filter_map(|tree| self.trees.get(tree))
+            .flat_map(|tree| tree.values());
+
+        entries.any(|entry| entry.file_hash() == Some(&hash))
+    }
+
     pub(crate) fn id_of(&self, image: &Artifact) -> String {
         format!("{}:{}", self.id_prefix, image.identity())
     }

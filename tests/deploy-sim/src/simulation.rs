@@ -184,6 +184,7 @@ impl Simulation {
             }
             Refusal::Conflict { service, .. }
             | Refusal::UntrackedBesideData { service, .. }
+            | Refusal::ShareLost { service, .. }
             | Refusal::ImageRemoved { service, .. }
                 if !consent.keep.contains(service) =>
             {
@@ -193,9 +194,7 @@ impl Simulation {
                 let services = losses.iter().map(|loss| loss.service.clone());
                 consent.new_volumes.extend(services);
             }
-            Refusal::DroppedServer { host, .. }
-            | Refusal::ShareLost { host, .. }
-            | Refusal::Partitioned { other: host, .. } => {
+            Refusal::DroppedServer { host, .. } | Refusal::Partitioned { other: host, .. } => {
                 invocation.without.extend(index_of(host));
 
                 let mut servers = self.world.servers.iter().enumerate();
@@ -215,6 +214,7 @@ impl Simulation {
             Refusal::ImageRemoved { .. } if self.oracle.may_have_lost_images() => return false,
             Refusal::Conflict { .. }
             | Refusal::UntrackedBesideData { .. }
+            | Refusal::ShareLost { .. }
             | Refusal::ImageRemoved { .. } => {}
             _ => return false,
         }

@@ -68,6 +68,10 @@ impl DataHistory {
         let server = &world.servers[store.0];
 
         match &store.1 {
+            Place::Volume(name) if is_anonymous(&store.1) => server
+                .volumes
+                .get(name)
+                .is_some_and(|rows| !rows.is_empty()),
             // A database sets up its volume when it first starts.
             Place::Volume(name) => {
                 server.volumes.contains_key(name)
@@ -248,7 +252,7 @@ impl DataHistory {
             {
                 let is_news = old.as_ref().is_none_or(|old| old.content != *content);
                 RULE.demand(
-                    !is_news || old.as_ref().is_none_or(|old| old.is_deployed),
+                    !is_news || old.as_ref().is_none_or(|old| !is_original(&old.content)),
                     || format!("{} was overwritten on {host}: {old:?}", path.display()),
                 )?;
 
@@ -331,7 +335,11 @@ impl DataHistory {
             });
 
             match other_store {
-                _ if other_store == store => self.has_data(world, &store),
+                // A successor may start first on a directory without data, whatever is written there later.
+                _ if other_store == store => {
+                    command.is_some_and(|command| command.incident.is_none())
+                        && self.has_data(world, &store)
+                }
                 _ if is_allowed || are_replicas => false,
                 _ => is_volume(&other_store) || self.has_data(world, &other_store),
             }

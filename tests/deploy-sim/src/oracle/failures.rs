@@ -59,6 +59,33 @@ impl Oracle {
             )?;
         }
 
+        let returned_to = match &command.invocation.verb {
+            Verb::Rollback(_) if forward.contains(&Trouble::Broken) => {
+                command.target.as_ref().map(|target| target.number)
+            }
+            _ if back.contains(&Trouble::Broken) => self.releases.stack.last().copied(),
+            _ => None,
+        };
+        let release = returned_to
+            .and_then(|number| self.releases.numbered(number))
+            .filter(|_| self.knows_releases());
+        let is_sound = release.is_some_and(|release| {
+            release.vague.is_empty()
+                && command
+                    .members
+                    .iter()
+                    .all(|server| release.servers.contains(server) && !self.gaps.contains(server))
+                && command.kept.is_empty()
+                && release
+                    .versions
+                    .values()
+                    .all(|version| version.config.flaw.is_none())
+        });
+        RULE.demand(
+            !is_sound || !command.invocation.consent.keep.is_empty(),
+            || "a return has started a broken version that its release doesn't have".to_owned(),
+        )?;
+
         let is_unexplained = command.return_after.is_some()
             && back.is_empty()
             && faults.iter().any(|fault| fault.server.is_none());

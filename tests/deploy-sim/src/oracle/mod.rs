@@ -102,10 +102,13 @@ struct Command {
     /// The incident that has struck since it began.
     incident: Option<Incident>,
     is_settling: bool,
+    has_forgotten: bool,
     is_untidy: bool,
     has_begun_to_change: bool,
     /// The containers that were on their networks when it began.
     found: BTreeSet<String>,
+    /// The servers that lacked their share of the current release when it began.
+    without_current: BTreeSet<usize>,
     /// The containers that its latest surveys have shown.
     surveyed: BTreeMap<usize, BTreeSet<String>>,
 }
@@ -166,13 +169,27 @@ impl Oracle {
             troubles: Vec::new(),
             incident: None,
             is_settling: false,
+            has_forgotten: false,
             is_untidy: false,
             found: world
                 .containers()
-                .filter(|(_, own)| own.is_attached)
+                .filter(|(_, own)| own.is_attached && !own.is_unlisted)
                 .map(|(_, own)| own.id.clone())
                 .collect(),
             has_begun_to_change: false,
+            without_current: self
+                .gaps
+                .iter()
+                .copied()
+                .filter(|index| {
+                    let shares = &world.servers[*index].records.shares;
+                    self.releases.current().is_none_or(|current| {
+                        shares
+                            .get(&current.number)
+                            .is_none_or(|share| share.created != Some(current.created))
+                    })
+                })
+                .collect(),
             surveyed: BTreeMap::new(),
         };
         self.releases.note_former(world, &command);
@@ -209,6 +226,10 @@ impl Oracle {
             self.has_pulled &=
                 !(outcome.is_ok() && invocation.verb == Verb::Up(None) && is_complete);
             self.has_pulled |= invocation.verb == Verb::Pull;
+
+            if command.has_forgotten && !(outcome.is_ok() && is_complete) {
+                self.gaps.extend(&command.members);
+            }
         }
         if self.recorded & command.own == 0 {
             self.data.forget_witness(command.own);
@@ -223,6 +244,7 @@ impl Oracle {
         self.has_pruned |= *incident == Incident::Prune;
         if let Incident::LoseLedger | Incident::LoseRecords | Incident::RestoreRecords = incident {
             self.gaps.insert(server);
+            self.releases.note_loss(server);
         }
 
         if let Some(command) = &mut self.command {
@@ -293,6 +315,7 @@ impl Oracle {
         let Some(command) = &mut self.command else {
             return;
         };
+        command.has_forgotten |= *step == Step::Forget;
         command.has_begun_to_change |= matches!(step, Step::Install(_) | Step::Down { .. });
 
         let invocation = &command.invocation;

@@ -42,6 +42,8 @@ pub(super) struct Deployed {
     pub versions: BTreeMap<(usize, String), Version>,
     /// The IDs of the containers that were serving, each with its service.
     pub containers: BTreeMap<String, String>,
+    /// Services that were told to keep their images, which the sources don't ask for.
+    pub kept: Services,
     /// The servers that took part.
     pub servers: BTreeSet<usize>,
     /// Services of which it says nothing: those that it left alone while they were not in order, and those
@@ -118,10 +120,10 @@ impl ReleaseHistory {
     /// Returns whether a container has the image that the current release has for its service, or there
     /// is no such image. An interrupted command may have left another, to which nobody is committed.
     pub fn has_made(&self, container: &Container) -> bool {
-        let released = self
+        let current = self
             .current()
-            .into_iter()
-            .flat_map(|current| &current.versions);
+            .filter(|current| !current.kept.contains(&container.service));
+        let released = current.into_iter().flat_map(|current| &current.versions);
         let mut own = released
             .filter(|((_, service), _)| *service == container.service)
             .peekable();
@@ -152,6 +154,17 @@ impl ReleaseHistory {
             }
         }
         self.all.push(release);
+    }
+
+    /// Notes that a server may no longer know what it ran before the first release, which no other does.
+    pub fn note_loss(&mut self, server: usize) {
+        for release in self
+            .all
+            .iter_mut()
+            .filter(|release| release.number == FORMER)
+        {
+            release.servers.remove(&server);
+        }
     }
 
     pub fn note_end(
@@ -188,6 +201,13 @@ impl ReleaseHistory {
             // A return rewrites its release with what it keeps, even if it is not completed.
             if release.number == target.number {
                 release.vague.extend(command.kept.iter().cloned());
+
+                // The sources say what a server has of a release that it has missed.
+                if matches!(verb, Verb::Up(_)) && !is_completed {
+                    release
+                        .servers
+                        .retain(|server| !command.without_current.contains(server));
+                }
             }
             if command.return_after.is_some()
                 && release.number == *self.stack.last().unwrap_or(&FORMER)
@@ -242,6 +262,7 @@ impl ReleaseHistory {
                 .commit
                 .as_ref()
                 .map_or(0, |commit| commit.time as u32),
+            kept: command.invocation.consent.keep.clone(),
             ..Deployed::of(world, command)
         };
 
@@ -296,6 +317,7 @@ impl Oracle {
             world,
             project,
             command,
+            gaps: &self.gaps,
         };
 
         match (&command.invocation.verb, outcome) {
@@ -369,6 +391,7 @@ struct Arrival<'a> {
     world: &'a World,
     project: &'a Project,
     command: &'a Command,
+    gaps: &'a BTreeSet<usize>,
 }
 
 impl Arrival<'_> {
@@ -433,7 +456,9 @@ impl Arrival<'_> {
                 && !self.world.containers().any(|(_, own)| own.id == *id);
             let may_go = self.command.incident.is_some()
                 || kept.contains(service)
-                || (release.vague.contains(service) && release.number != FORMER);
+                || (release.vague.contains(service) && release.number != FORMER)
+// The networks that plain Compose may use again are new ones.
+|| (release.number == FORMER && !self.world.servers[0].directories.is_in_store);
 
             Rule::NothingUnasked.demand(!is_lost || may_go, || {
                 format!("{service} has lost the container that it had in that release")
@@ -584,8 +609,12 @@ impl Arrival<'_> {
                 .any(|(_, file)| !file.is_deployed);
             for (path, content) in &wanted {
                 let found = server.files.get(path);
-                let is_right =
-                    found.is_some_and(|file| file.content == *content || !file.is_deployed);
+                // A file looks like the server's own once each record of the deployment that brought it is gone.
+                let is_right = found.is_some_and(|file| {
+                    file.content == *content
+                        || !file.is_deployed
+                        || (self.gaps.contains(&index) && !server.has_released(&file.content))
+                });
 
                 RULE.demand(
                     is_right || (has_data && self.may_be_withheld(path)) || is_kept,

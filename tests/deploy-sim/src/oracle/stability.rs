@@ -209,7 +209,13 @@ fn has_share(world: &World, server: usize, container: &Container) -> bool {
 
     container.revision.is_some()
         && shares.any(|(number, share)| {
-            *number != FORMER && share.revision(&container.service) == container.revision
+            let image = share.services.get(&container.service).map(|own| &own.image);
+            let has_inputs = container.image.build.is_none()
+                || image.is_some_and(|image| image.inputs.is_some());
+
+            *number != FORMER
+                && has_inputs
+                && share.revision(&container.service) == container.revision
         })
 }
 
@@ -223,6 +229,7 @@ fn is_replicated(world: &World, service: &Service, own: &[(usize, &Container)]) 
         service.hosts.contains(server)
             && container.config.port.is_none()
             && container.config.flaw.is_none()
+            && (container.serves(world.now) || !container.is_up(world.now))
             && world.servers[*server].network != Some(Network::Bridge)
     };
     servers.len() > 1

@@ -176,7 +176,7 @@ pub enum Refusal {
     )]
     NotKept(ReleaseNumber),
     #[error(
-        "{host} lacks its share of {}, which has {service}. Deploy the sources instead, or add '--without {host}'.",
+        "{host} lacks its share of {}, which has {service}. Deploy the sources instead, or add '--keep {service}' to leave it as it is.",
         Release::name(*number)
     )]
     ShareLost {

@@ -229,6 +229,9 @@ pub struct MountedTree {
     pub is_file: bool,
     /// Files that a container may write, and that Git doesn't track, relative to the project's directory.
     pub untracked: BTreeSet<PathBuf>,
+    /// Files of the server's own copy of the path, as after a takeover, that snapshots have superseded.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub superseded: BTreeSet<PathBuf>,
     /// Mode and owner of the Compose file in the checkout that the tree was read from.
     pub checkout: Option<Access>,
 }

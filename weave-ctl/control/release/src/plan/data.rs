@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::context::{Context, Server};
-use super::holdings::{Mounts, all_records};
+use super::holdings::{Hindsight, Mounts, all_records, has_run_well};
 use crate::Services;
 use crate::data::{DataPlace, DataRecord, MachineId, Presence};
 use crate::image::{Image, repository_of};
@@ -395,28 +395,7 @@ impl DataGuard<'_> {
                     ..wanted.clone()
                 }),
                 (Some(image), _) => {
-                    let fits = |version: &&ServiceShare| {
-                        let mounts = Mounts::of(server, version);
-                        version.image.is_same(&image)
-                            && records.iter().all(|record| {
-                                mounts.all.contains(&record.place)
-                                    || mounts.may_imply(&record.place)
-                            })
-                    };
-                    let running = server.running_version(name);
-                    let kept = server
-                        .shares
-                        .values()
-                        .rev()
-                        .filter_map(|share| share.services.get(name));
-
-                    let version = wanted
-                        .into_iter()
-                        .chain(running)
-                        .chain(kept)
-                        .find(fits)
-                        .or(running)
-                        .or(wanted);
+                    let version = self.version_for(server, name, (&image, &records), wanted);
                     version.map(|version| ServiceShare {
                         image: as_in(version, image),
                         is_dormant: false,
@@ -438,6 +417,42 @@ impl DataGuard<'_> {
         }
 
         is_changed
+    }
+
+    /// Returns the version of a service that suits its data best. An image may need the settings with
+    /// which it has run well, but those of a release that has failed are the last resort.
+    fn version_for<'v>(
+        &'v self,
+        server: &'v Server<'v>,
+        name: &'v str,
+        (image, records): (&Image, &[&DataRecord]),
+        wanted: Option<&'v ServiceShare>,
+    ) -> Option<&'v ServiceShare> {
+        let has_data = |version: &&ServiceShare| {
+            let mounts = Mounts::of(server, version);
+            records
+                .iter()
+                .all(|record| mounts.all.contains(&record.place) || mounts.may_imply(&record.place))
+        };
+
+        let proven = server
+            .containers_of(name)
+            .filter(|container| has_run_well(server, container, Hindsight::Unwatched))
+            .filter_map(|container| server.version_of(container));
+        let releases = self.context.history.releases.iter().rev();
+        let released = releases.filter_map(|release| server.share_of(release)?.services.get(name));
+        let candidates = wanted
+            .into_iter()
+            .chain(proven)
+            .chain(released)
+            .filter(has_data);
+
+        candidates
+            .clone()
+            .find(|version| version.image.is_same(image))
+            .or(candidates.clone().next())
+            .or(server.running_version(name))
+            .or(wanted)
     }
 }
 

@@ -266,8 +266,8 @@ fn describe(context: &Context<'_>, sources: &Sources, release: &mut Release, sha
 /// Returns whether a server's share from the sources is its share of the current release.
 fn is_repeated(current: &Release, server: &Server<'_>, share: &Share) -> bool {
     match server.share_of(current) {
-        _ if current.is_behind_on(&server.machine) => true,
         Some(released) => released.is_equivalent(share),
+        None if current.is_behind_on(&server.machine) => true,
         // If the record is lost, the containers tell.
         None => share.managed().all(|(name, service)| {
             let revision = share.revision(name);
@@ -313,11 +313,7 @@ fn before_first_release(
 
     for (server, target) in context.servers.iter().zip(shares) {
         // Once a deployment has replaced a container, only the saved share knows what it was.
-        let is_begun = context.history.pending.is_some()
-            || server
-                .containers
-                .iter()
-                .any(|container| container.revision.is_some());
+        let is_begun = context.history.pending.is_some();
         if let Some(share) = server.shares.get(&FORMER).filter(|_| is_begun) {
             former.push(share.clone());
             continue;
@@ -336,7 +332,7 @@ fn before_first_release(
             None => Share::default(),
         };
 
-        // If the records are lost, what ran before includes the containers of releases.
+        // Weave has made some of these if it has restored them, or if the records are lost.
         let released = server
             .containers
             .iter()

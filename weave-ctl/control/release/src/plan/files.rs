@@ -149,9 +149,33 @@ fn settle(
     }
 
     // A snapshot would hide what, say, a job on the server puts there.
-    if !mount.is_live && !mount.is_file && presence(server, root) == Presence::Data {
-        let scan = server.scan(root, rooted(root, tree).keys());
-        mount.is_live = scan.is_some_and(|scan| scan.others.iter().any(|path| path != root));
+    if !mount.is_live
+        && !mount.is_file
+        && presence(server, root) == Presence::Data
+        && let Some(scan) = server.scan(root, rooted(root, tree).keys())
+    {
+        let was_superseded = |path: &&PathBuf| {
+            earlier
+                .iter()
+                .any(|earlier| earlier.superseded.contains(*path))
+        };
+        let (old, added): (Vec<_>, Vec<_>) = scan
+            .others
+            .iter()
+            .filter(|path| *path != root)
+            .partition(was_superseded);
+        let replaced = scan
+            .found
+            .iter()
+            .filter(|(_, found)| matches!(found, Found::Content(_)));
+
+        mount.is_live = !added.is_empty();
+        mount.superseded = replaced
+            .map(|(path, _)| path)
+            .chain(old)
+            .filter(|_| !mount.is_live)
+            .cloned()
+            .collect();
     }
 
     let checkout = |mount: &MountedTree| mount.checkout.unwrap_or(Access::FILE);
@@ -207,8 +231,8 @@ impl FileUpdates<'_> {
             let resolution = self.resolution(&users);
 
             let is_missing = presence(self.server, root) == Presence::Missing;
-            let is_installed = self.server.installed.get(root) == Some(&mount.tree)
-                && resolution != Resolution::Overwrite;
+            let is_installed =
+                self.is_installed(root, mount, &users) && resolution != Resolution::Overwrite;
             if (is_installed && !is_missing) || (mount.is_file && mount.tree.is_none()) {
                 continue;
             }
@@ -222,6 +246,23 @@ impl FileUpdates<'_> {
         }
 
         Ok(all)
+    }
+
+    /// Returns whether a path has received its tree, so that it needs no scan. The server's note of that
+    /// may be an old one, so the history and the containers must agree with it.
+    fn is_installed(&self, root: &Path, mount: &MountedTree, users: &Services) -> bool {
+        let (server, history) = (self.server, self.context.history);
+        let has_tree = |name: &String| {
+            let running = server
+                .running_version(name)
+                .and_then(|version| version.files.get(root));
+            running.is_some_and(|running| running.tree == mount.tree)
+        };
+
+        server.installed.get(root) == Some(&mount.tree)
+            && server.ledger.sequence == history.sequence
+            && history.pending.is_none()
+            && users.iter().all(has_tree)
     }
 
     fn resolution(&self, users: &Services) -> Resolution {

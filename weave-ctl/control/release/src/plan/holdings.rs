@@ -188,8 +188,16 @@ fn recorded(context: &Context<'_>) -> Vec<DataRecord> {
 }
 
 fn has_come_true(context: &Context<'_>, claim: &DataRecord, hindsight: Hindsight) -> bool {
+    // Without a container to show it, the safe guess is that the newer of two images has run.
+    let is_downgrade = context.history.data.iter().any(|record| {
+        record.is_about(claim)
+            && claim
+                .image
+                .as_ref()
+                .is_some_and(|image| record.is_newer_than(image) == Some(true))
+    });
     let Some(server) = context.server(&claim.machine) else {
-        return true;
+        return !is_downgrade;
     };
 
     let mut containers = server.containers_of(&claim.service).peekable();
@@ -213,6 +221,7 @@ fn has_come_true(context: &Context<'_>, claim: &DataRecord, hindsight: Hindsight
         .any(|other| other.runs(&claim.service) && !is_claimed_on(other));
 
     hindsight == Hindsight::Unwatched
+        && !is_downgrade
         && !has_not_moved
         && server.presence(&claim.service, &claim.place) == Presence::Data
 }
@@ -227,7 +236,11 @@ fn is_claimed(server: &Server<'_>, container: &Container, claim: &DataRecord) ->
             .is_some_and(|image| image.is_same(&server.image_of(container)))
 }
 
-fn has_run_well(server: &Server<'_>, container: &Container, hindsight: Hindsight) -> bool {
+pub(super) fn has_run_well(
+    server: &Server<'_>,
+    container: &Container,
+    hindsight: Hindsight,
+) -> bool {
     /// Statuses above this one mean that a signal has ended the container.
     const LAST_OWN_STATUS: i64 = 127;
 

@@ -278,8 +278,8 @@ impl<'a> Need<'a> {
             .map(|(_, image)| image.clone())
     }
 
-    /// Returns the images that the services which `is_wanted` accepts have under this name: first those of
-    /// the current release, and then those of their containers.
+    /// Returns the images that the services which `is_wanted` accepts have under this name: those of the
+    /// current release before those of their containers, unless a container is newer than the records.
     fn images_of(&self, is_wanted: impl Fn(&str) -> bool + Copy) -> impl Iterator<Item = Image> {
         let released = self.servers.iter().flat_map(move |server| {
             let services = self
@@ -293,20 +293,24 @@ impl<'a> Need<'a> {
             matching.map(|(_, service)| server.pinned_image(service))
         });
 
-        let running = self.servers.iter().flat_map(move |server| {
-            let containers = server.containers.iter().filter(move |container| {
-                let platform = server
-                    .version_of(container)
-                    .map(|version| version.definition().platform.as_ref());
-                is_wanted(&container.service)
-                    && platform.is_none_or(|platform| platform == self.platform)
-            });
-            containers.map(|container| server.image_of(container))
-        });
+        let running = move |is_known: bool| {
+            self.servers.iter().flat_map(move |server| {
+                let containers = server.containers.iter().filter(move |container| {
+                    let platform = server
+                        .version_of(container)
+                        .map(|version| version.definition().platform.as_ref());
+                    is_wanted(&container.service)
+                        && platform.is_some() == is_known
+                        && platform.is_none_or(|platform| platform == self.platform)
+                });
+                containers.map(|container| server.image_of(container))
+            })
+        };
 
         // An image that a service was told to keep has another name than the service asks for.
-        released
-            .chain(running)
+        running(false)
+            .chain(released)
+            .chain(running(true))
             .filter(|image| is_same_name(&image.name, self.name))
     }
 

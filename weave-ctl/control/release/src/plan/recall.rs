@@ -90,13 +90,16 @@ fn plan(
         Hindsight::Unwatched
     };
     let holdings = holdings(context, hindsight, |_| true);
-    let kept = DataGuard {
-        context,
-        holdings: &holdings,
-        direction,
-        release,
-    }
-    .protect(shares)?;
+    let mut kept = stranded(context, shares, direction, release.number)?;
+    kept.extend(
+        DataGuard {
+            context,
+            holdings: &holdings,
+            direction,
+            release,
+        }
+        .protect(shares)?,
+    );
 
     // A server that was behind returns to what it ran, which says nothing about the release.
     let behind: Vec<_> = release
@@ -127,6 +130,44 @@ fn plan(
         kept,
         ..rollout.plan(Supplies::default())?
     })
+}
+
+/// Returns the services that can't go back, because nothing says what they were in the release. Fails
+/// unless they may stay as they are.
+fn stranded(
+    context: &Context<'_>,
+    shares: &[Share],
+    direction: Direction,
+    number: ReleaseNumber,
+) -> Result<Services, Refusal> {
+    let mut stranded = Services::new();
+
+    for (server, share) in context.servers.iter().zip(shares) {
+        for service in share
+            .left_alone
+            .iter()
+            .filter(|name| !share.services.contains_key(*name))
+        {
+            // A container whose version is known has been deployed since then.
+            let has_changed = server.containers_of(service).any(|container| {
+                container.is_unlisted
+                    || (container.revision.is_some() && server.version_of(container).is_some())
+            });
+
+            if context.request.consent.keep.contains(service)
+                || (has_changed && direction == Direction::Undo)
+            {
+                stranded.insert(service.clone());
+            } else if has_changed {
+                return Err(Refusal::ShareLost {
+                    host: server.host.to_owned(),
+                    number,
+                    service: service.clone(),
+                });
+            }
+        }
+    }
+    Ok(stranded)
 }
 
 /// Marks the servers that are left out as behind, and the others as not.
@@ -202,21 +243,21 @@ fn reconstruct(
         number: release.number,
         service: service.clone(),
     };
-    if release.number == FORMER
-        && let Some(container) = server
-            .containers
-            .iter()
-            .find(|container| container.revision.is_some() && !server.directories.is_in_store)
-    {
-        return Err(lost(&container.service));
-    }
-
-    for name in release
+    let mut names = release
         .servers
         .get(&server.machine)
-        .into_iter()
-        .flat_map(|record| &record.services)
-    {
+        .map(|record| record.services.clone())
+        .unwrap_or_default();
+    if release.number == FORMER && !server.directories.is_in_store {
+        // Any container of a release may have replaced one of the project that was taken over.
+        let released = server
+            .containers
+            .iter()
+            .filter(|container| container.revision.is_some());
+        names.extend(released.map(|container| container.service.clone()));
+    }
+
+    for name in &names {
         let own = server
             .shares
             .range(..release.number)
@@ -237,6 +278,10 @@ fn reconstruct(
             },
             (Some(replica), None) => replica.clone(),
             (None, Some(own)) if release.is_behind_on(&server.machine) => own.clone(),
+            (None, _) if context.request.consent.keep.contains(name) => {
+                share.left_alone.insert(name.clone());
+                continue;
+            }
             (None, _) => return Err(lost(name)),
         };
         share.services.insert(name.clone(), service);

@@ -84,6 +84,7 @@ impl Rollout<'_> {
         self.provide_images(&outdated, &mut supplies)?;
         let files = self.file_updates()?;
         let changes = self.changes(&outdated, &files);
+        self.check_trees(&changes)?;
         let levels = order::levels(&changes);
 
         let mut servers = Vec::new();
@@ -221,6 +222,33 @@ impl Rollout<'_> {
                             service: name.clone(),
                         });
                     }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a rollback needs files that a server lacks. The deploying machine doesn't have them either.
+    fn check_trees(&self, changes: &[Changes<'_>]) -> Result<(), Refusal> {
+        for (server, changes) in self
+            .context
+            .servers
+            .iter()
+            .zip(changes)
+            .filter(|_| self.direction == Direction::Back)
+        {
+            let changing = changes.values().filter(|own| own.change != Change::Keep);
+
+            for (path, mount) in changing.flat_map(|own| &own.service.files) {
+                if mount
+                    .tree
+                    .as_ref()
+                    .is_some_and(|tree| server.listing(tree).is_none())
+                {
+                    return Err(Refusal::FilesRemoved {
+                        host: server.host.to_owned(),
+                        path: path.clone(),
+                    });
                 }
             }
         }
@@ -435,6 +463,8 @@ impl Rollout<'_> {
         plan.preparation = vec![staging, saving, context.record(&ledger)];
         plan.retreat = context.record(&Ledger {
             last_number: ledger.last_number,
+            data: ledger.data.clone(),
+            retired: ledger.retired.clone(),
             ..context.history.next().next()
         });
 
