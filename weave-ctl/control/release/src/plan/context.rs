@@ -17,6 +17,7 @@ use crate::manifest::Scan;
 use crate::share::{ServiceShare, Share};
 use crate::snapshot::{Findings, NetworkQuery, Query, Snapshot, Survey};
 use crate::step::{Action, Reason, Step, Wave};
+use crate::text::checksum;
 use crate::tree::{ContentHash, Tree};
 
 pub(super) struct Context<'a> {
@@ -376,7 +377,7 @@ impl<'a> Server<'a> {
 
         let id = container.image_id.clone();
         let image = self.image(&id).cloned().unwrap_or_else(|| Image {
-            identity: id.clone(),
+            identity: checksum(&id),
             id: id.clone(),
             ..Image::default()
         });
