@@ -167,7 +167,7 @@ impl Simulation {
     }
 
     /// Does what a refusal advises. Returns whether that allows another attempt.
-    fn answer(&mut self, refusal: &Refusal, invocation: &mut Invocation) -> bool {
+    pub(crate) fn answer(&mut self, refusal: &Refusal, invocation: &mut Invocation) -> bool {
         let keeps = rand::RngExt::random_bool(&mut self.random, 0.5);
         let before = invocation.arguments();
         let consent = &mut invocation.consent;

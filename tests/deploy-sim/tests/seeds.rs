@@ -1,10 +1,12 @@
 //! Random sequences.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::panic::catch_unwind;
 
 use weave_deploy_sim::report::{Coverage, Trace};
 use weave_deploy_sim::run;
+use weave_deploy_sim::script::{Operation, calm};
 
 const SEEDS_VARIABLE: &str = "WEAVE_DEPLOY_SEEDS";
 const USUAL_SEEDS: RangeInclusive<u64> = 1..=1000;
@@ -69,4 +71,23 @@ fn deployments_with_the_same_seed_are_identical() {
             "seed {seed}"
         );
     }
+}
+
+#[test]
+fn calm_scripts_are_repeatable_and_have_all_outcomes() {
+    let mut outcomes = BTreeSet::new();
+
+    for seed in 1..=30 {
+        let script = calm(seed).unwrap();
+        assert_eq!(script, calm(seed).unwrap());
+
+        for operation in script {
+            if let Operation::Command(command) = operation {
+                outcomes.insert((command.arguments[0].clone(), command.succeeds));
+            }
+        }
+    }
+
+    // Only `down` never fails.
+    assert_eq!(outcomes.len(), 5, "{outcomes:?}");
 }

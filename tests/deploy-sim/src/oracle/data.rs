@@ -406,8 +406,13 @@ impl DataHistory {
             }
         }
 
+        // Nothing leads back to a volume without a name once its container has made way.
+        homes.retain(|home| home.0 != server || !is_anonymous(&home.1));
+
         match store {
-            Some(store) => drop(homes.insert(store)),
+            Some(store) => {
+                homes.insert(store);
+            }
             None => homes.retain(|home| home.0 != server),
         }
         Ok(())

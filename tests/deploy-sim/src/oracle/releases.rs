@@ -56,6 +56,8 @@ pub(super) struct ReleaseHistory {
     pub all: Vec<Deployed>,
     /// The numbers of the releases that lead to the current one, with that at the end.
     pub stack: Vec<ReleaseNumber>,
+    /// The servers that took part when the current release was last completed.
+    pub up_to_date: Vec<usize>,
     /// Whether the latest command that has changed containers was completed.
     pub is_settled: bool,
     /// Whether it is uncertain which releases count as completed.
@@ -136,12 +138,13 @@ impl ReleaseHistory {
 
     /// Notes what runs before a deployment that its servers take for the first.
     pub fn note_former(&mut self, world: &World, command: &Command) {
-        let mut ledgers = command
+        let ledgers = command
             .members
             .iter()
             .map(|index| &world.servers[*index].records.ledger);
+        let newest = ledgers.max_by_key(|ledger| ledger.sequence);
         if !matches!(command.invocation.verb, Verb::Up(_))
-            || ledgers.any(|ledger| ledger.latest().is_some())
+            || newest.is_some_and(|ledger| ledger.latest().is_some())
         {
             return;
         }
@@ -224,6 +227,7 @@ impl ReleaseHistory {
 
         match outcome {
             _ if is_completed => {
+                self.up_to_date.clone_from(&command.members);
                 self.stack.retain(|number| *number < target.number);
                 self.stack
                     .extend((target.number != FORMER).then_some(target.number));
@@ -349,8 +353,15 @@ impl Oracle {
                     .releases
                     .numbered(*number)
                     .filter(|_| command.promises_were_settled() || *number == FORMER);
-                let finding =
-                    release.map_or(Ok(()), |release| arrival.check_restored(release, kept));
+                let Some(mut release) = release.cloned() else {
+                    return Ok(());
+                };
+
+                // A server that was behind returns to what it ran.
+                release.servers.retain(|server| {
+                    *number == FORMER || self.releases.up_to_date.contains(server)
+                });
+                let finding = arrival.check_restored(&release, kept);
                 finding.or_else(|violation| Rule::WayBack.broken(violation.text))
             }
             (Verb::Down { service, .. }, Ok(())) => {

@@ -226,6 +226,16 @@ fn describe(context: &Context<'_>, sources: &Sources, release: &mut Release, sha
             *release = Release {
                 servers: std::mem::take(&mut release.servers),
                 ..current.clone()
+            };
+
+            // What has stopped since the release was made still belongs to it.
+            for (server, share) in context.servers.iter().zip(&mut *shares) {
+                for (name, service) in &mut share.services {
+                    let released = server
+                        .share_of(current)
+                        .and_then(|share| share.services.get(name));
+                    service.is_dormant &= released.is_none_or(|released| released.is_dormant);
+                }
             }
         }
         None => {

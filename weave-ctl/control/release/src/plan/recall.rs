@@ -304,14 +304,18 @@ pub(super) fn leave_alone(server: &Server<'_>, share: &mut Share, number: Releas
         .filter(|name| !share.services.contains_key(name))
         .collect();
 
-    // An old migration doesn't undo a new one. What was stopped before a takeover goes back if it was replaced.
+    // An old migration doesn't undo a new one. A service that had stopped goes back only if another
+    // version runs now, or has taken it over.
     for (name, service) in &share.services {
-        let is_taken_over = number == FORMER
-            && server
-                .containers_of(name)
-                .any(|container| container.revision.is_some());
+        let is_replaced = || {
+            server.containers_of(name).any(|container| {
+                container.revision.is_some()
+                    && container.revision != share.revision(name)
+                    && (number == FORMER || container.state.is_running())
+            })
+        };
 
-        if service.is_job || (service.is_dormant && !is_taken_over) {
+        if service.is_job || (service.is_dormant && !is_replaced()) {
             services.insert(name.clone());
         }
     }
