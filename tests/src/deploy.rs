@@ -39,8 +39,11 @@ exit 255
 
 /// Shell functions for the scripts that [`Workstation::run`] gets.
 const FUNCTIONS: &str = r#"
-# Saves standard input as the Compose file. *box is a service that sleeps.
-project() { { echo 'x-box: &box {image: box, stop_signal: SIGKILL, command: sleep 1000}'; cat; } >compose.yaml; }
+# Saves standard input as the Compose file. *box is a service that sleeps, and is ready after a second.
+project() {
+    echo 'x-box: &box {image: box, stop_signal: SIGKILL, command: sleep 1000, deploy: {update_config: {monitor: 1s}}}' >compose.yaml
+    cat >>compose.yaml
+}
 commit() { git rev-parse 2>/dev/null || git init -q; git add -A; git -c user.name=test -c user.email=test@example.com commit -qm change; }
 
 weave() { status=0; weave-ctl compose "$@" >"$OUT" 2>&1 </dev/null || status=$?; cat "$OUT"; return $status; }

@@ -8,7 +8,9 @@ mod files;
 mod images;
 mod judge;
 mod model;
+mod recovery;
 mod releases;
+mod stability;
 
 use weave_tests::deploy::Workstation;
 use weave_tests::lab::Plan;

@@ -25,7 +25,7 @@ for service in $all; do within h2 $service 'echo orders >/data/rows'; done
 place 'h1: [volume, directory, file, unnamed], h2: []'; refused '--new-volumes directory,file,unnamed,volume' up
 place 'h1: [volume], h2: [volume, directory, file, unnamed]'; refused 'volume on h1 would start without' up
 place 'h1: [volume, directory, file, unnamed]'; refused 'also runs on h2' up
-fails weave down; said 'may still run there'
+refused 'also runs on h2' down
 VOLUME=other place 'h2: [volume, directory, file, unnamed]'; refused 'which it no longer mounts' up
 
 place 'h1: [], h2: [volume, directory, file, unnamed]'
@@ -35,6 +35,12 @@ for service in directory file unnamed; do is "$(within h2 $service 'cat /data/ro
 
 # What the user has removed on purpose is not missed.
 weave down --volumes; weave up
+
+# A copy is out of date as long as its service runs. One service never gets two volumes unasked.
+h1 'docker volume create shop_data'
+place 'h1: [volume], h2: [directory, file, unnamed]'; refused 'is out of date' up --new-volumes volume
+h1 'docker volume rm shop_data'
+place 'h1: [volume], h2: [volume, directory, file, unnamed]'; refused 'would have other data' -p fresh up
 
 weave-ctl revoke h2 </dev/null; rm ../bin/h2
 place 'h1: [volume, directory, file, unnamed]'; refused 'which was on the former h2' up
@@ -68,9 +74,16 @@ cp compose.yaml ../good; sed -i 's/web: {<<: \*box,/& entrypoint: [busybox, "fal
 fails weave up; said 'what ran before is serving'
 has_data; is "$(within h1 web 'cat /page') $(of h2 web)" old
 
+h1 'cd srv; docker compose -p shop up -d'; has_data
+
 cp ../good compose.yaml; weave up
 has_data; is "$(within h2 web 'cat /page') $(of h1 web)" new
 within h2 web 'ping -c1 -w20 db'
+
+# Plain Compose can't bring the old version back, nor disturb the new one.
+db=$(of h1 db)
+for files in '' '-f compose.yaml'; do fails h1 "cd srv; docker compose -p shop $files up -d"; done
+is "$(of h1 db) $(of h1 web)" "$db"
 "#,
             // As a weave that copied the directory has left a project.
             r#"

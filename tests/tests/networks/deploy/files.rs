@@ -36,9 +36,16 @@ SENT=$PWD/../../sent weave up; test $(wc -c <../../sent) -lt 20000
 is "$(within h1 web 'stat -c %a /app/serve.sh; cat /app/rules /app/rules.new') $(of h2 db)" "755 2 1 $db"
 
 within h2 db 'echo rows >/data/table; echo cache >/code/cache; echo hotfix >/code/settings; ln -s /tmp /code/planted'
-rm code/old; mkdir code/planted; echo 2 | tee code/main code/settings code/planted/file
-weave up; said 'keeps its own version of ./code/planted, ./code/planted/file, ./code/settings'
+rm code/old; mkdir code/planted; echo 2 | tee code/main code/settings code/planted/file; git add code
+refused 'h2 has its own version of ./code/planted, ./code/planted/file, ./code/settings' up
+weave up --keep db; weave up
 is "$(within h2 db 'cat /data/table /code/cache /code/main /code/settings; ls /code')" 'rows cache 2 hotfix cache main planted settings'
+
+# A local run's journal doesn't land beside the server's files, and a file that becomes ignored stays.
+echo local >code/journal; refused "Git doesn't track ./code/journal" up
+printf 'journal\nmain\n' >code/.gitignore; git rm -q --cached code/main; git add code; weave up
+is "$(within h2 db 'cat /code/main; ls /code')" '2 cache main planted settings'
+git add -f code/main
 "#,
             // `run` has the edits, and the services don't.
             r#"
@@ -59,7 +66,7 @@ git sparse-checkout disable; git rm -rq conf; (cd deploy; refused 'had ../conf, 
 git update-index --add --cacheinfo "160000,$(git rev-parse HEAD),conf"; mkdir conf
 cd deploy; refused 'lacks the submodule' up
 "#,
-            // Without Git, edits arrive until the server has changed a file that it was sent.
+            // Without Git, edits arrive until the server has data beside them.
             r#"
 mkdir -p ../wiki/code; cd ../wiki; export PROJECT=wiki
 printf 'services: {web: {<<: *box, volumes: ["./code:/code"]}}\nx-weave: {hosts: {h1: [web]}}\n' | project
@@ -67,12 +74,10 @@ echo 1 | tee code/main code/table; weave up
 
 echo 2 >code/main; is "$(weave-ctl compose run --rm -T web busybox cat /code/main </dev/null)" 2
 is "$(within h1 web 'cat /code/main')" 1
+weave up; is "$(within h1 web 'cat /code/main')" 2
 
-within h1 web 'echo >/code/cache'; echo 2 >code/main; weave up
-is "$(within h1 web 'cat /code/main')" 2
-
-within h1 web 'echo rows >/code/table'; echo 3 >code/main; weave up; said 'Nothing in ./code is updated'
-is "$(within h1 web 'cat /code/main /code/table')" '2 rows'
+within h1 web 'echo rows >/code/table'; echo 3 >code/main; refused "Git doesn't track ./code/main" up
+weave up --overwrite web; is "$(within h1 web 'cat /code/main /code/table')" '3 1'
 "#,
         ],
     );

@@ -157,7 +157,7 @@ impl Project {
             "command": ["sleep", service.argument.to_string()],
             "stop_signal": "SIGKILL",
             "network_mode": "none",
-            "deploy": {"replicas": service.replicas},
+            "deploy": {"replicas": service.replicas, "update_config": {"monitor": "500ms"}},
         });
 
         let mut add = |key: &str, item: Value| match definition[key].as_array_mut() {

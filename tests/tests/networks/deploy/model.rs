@@ -28,12 +28,12 @@ is "$(within h1 web 'echo $TOKEN $PRICE; cat /motto')" 's3cret $5 hello'
 is "$(within h2 db 'echo $PASSWORD; cat /run/secrets/key')" 'private-one private-two'
 is "$(of h1 tool)" ''
 h2 'grep -rq private-one $WEAVE_DATA_DIR-compose; test $(stat -c %a $WEAVE_DATA_DIR-compose/shop/deployed) = 2770'
-fails h1 'grep -r private- $WEAVE_DATA_DIR-compose'
+is "$(h1 'grep -r private- $WEAVE_DATA_DIR-compose; echo status $?')" 'status 1'
 "#,
             // A machine without the secrets can look, but not deploy.
             r#"
 refused 'had TOKEN' up
-mv .env ../env; weave ps; said 'h1: release 1 of' shop-web-1 shop-db-1; mv ../env .env
+mv .env ../env; weave ps; said 'shop: release 1 of' shop-web-1 shop-db-1; mv ../env .env
 export TOKEN=s3cret
 
 db=$(of h2 db)
@@ -84,7 +84,7 @@ services:
     healthcheck: {test: [CMD, busybox, ls, /ready], interval: 200ms, retries: 100}
   migrate: {<<: *box, command: ping -c1 -w20 db, depends_on: {db: {condition: service_healthy}}}
   proxy: {<<: *box, healthcheck: {test: [CMD, ping, -c1, -w1, web], interval: 500ms, retries: 2}}
-  worker: {<<: *box, restart: always, command: sh -c 'ping -c1 -w1 web && exec sleep 1000'}
+  worker: {<<: *box, restart: always, deploy: {}, command: sh -c 'ping -c1 -w1 web && exec sleep 1000'}
   web:
     <<: *box
     depends_on:
@@ -109,7 +109,7 @@ done
             r#"
 ports() { project <<END
 services:
-  one: {<<: *box, ports: [$1], deploy: {replicas: ${3:-1}}}
+  one: {<<: *box, ports: [$1], deploy: {replicas: ${3:-1}, update_config: {monitor: 1s}}}
   two: {<<: *box, ports: [$2], depends_on: [far]}
   far: {<<: *box, environment: ["PORTS=$1"]}
 x-weave: {hosts: {h1: [one, two], h2: [far]}}

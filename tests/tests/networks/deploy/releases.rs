@@ -12,7 +12,7 @@ fn a_failed_release_leaves_the_previous_one_serving() {
     const PROJECT: &str = r#"
 release() { echo $1 >page; project <<END
 services:
-  db: {<<: *box, image: ${DB:-box}, volumes: ['data:/data'], deploy: {update_config: {order: start-first}}}
+  db: {<<: *box, image: ${DB:-box}, volumes: ['data:/data'], deploy: {update_config: {order: start-first, monitor: 1s}}}
   web:
     <<: *box
     command: sh -c 'echo last words of $1; ${2:-exec sleep 1000}'
@@ -43,8 +43,13 @@ h2 'docker import -c "ENV VERSION=2" image.tar db2'
 DB=db2 release crash 'exit 3'; fails weave up; said 'db stops before it starts again' 'NOT downgraded: db'
 serves two; is "$(within h2 db 'echo $VERSION')" 2
 
-rm page; weave rollback; said 'NOT downgraded: db'; serves one
-weave ps; said 'h2: release 1 of'
+rm page; refused '--downgrade db' rollback
+for command in stop down; do weave $command; refused '--keep db' rollback; done
+weave rollback --keep db; said 'except for db'; serves one; is "$(within h2 db 'echo $VERSION')" 2
+weave ps; said 'shop: release 1 of'
+weave releases; grep -E '^1 .* rollback .* succeeded +current' "$OUT"; grep -E '^6 .* failed, undone' "$OUT"
+
+release two; refused '--downgrade db' up
 "#,
         r#"
 DB=db2 release three

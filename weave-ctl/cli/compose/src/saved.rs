@@ -27,6 +27,8 @@ pub(crate) const EMPTY_FILE: &str = "written-by-weave-compose-setup.empty.yaml";
 /// Members of Docker's group may manage all projects, as they may with Compose alone.
 pub(crate) const GROUP: &str = "docker";
 const DIRECTORY_MODE: u32 = 0o2775;
+/// Other users may read the files of a project whose names they know, but can't open its directory.
+const PROJECT_MODE: u32 = 0o2771;
 const FILE_MODE: u32 = 0o664;
 const PRIVATE_FILE_MODE: u32 = 0o660;
 
@@ -164,8 +166,8 @@ pub(crate) fn create_directory(project: &str) -> Result<PathBuf, Failure> {
     let directory = directory_of(project)?;
     let root = placement::root();
 
-    let created = create_shared(&root, DIRECTORY_MODE)
-        .and_then(|()| create_shared(&directory, DIRECTORY_MODE));
+    let created =
+        create_shared(&root, DIRECTORY_MODE).and_then(|()| create_shared(&directory, PROJECT_MODE));
     created.map_err(|error| {
         failure!(
             "Cannot create {}: {error}. Join the group {GROUP}, and run this once as root:\n  install -d -m {DIRECTORY_MODE:o} -g {GROUP} {}",
