@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use weave_release::container::{self, ContainerState, WritableMount};
+use weave_release::tree::ContentHash;
 
 use crate::config::{Config, DATA_TARGET, Flaw, NETWORK, Restart, Storage, TARGET_PORT};
 use crate::project::Files;
@@ -52,7 +53,7 @@ pub struct Container {
     /// The files that its release has for its mounts.
     pub files: Files,
     /// Mounted directories of which it sees a snapshot, with the hashes of their trees.
-    pub snapshots: Vec<(&'static str, weave_release::tree::ContentHash)>,
+    pub snapshots: Vec<(&'static str, ContentHash)>,
     pub place: Option<Place>,
     pub life: Life,
     pub is_unlisted: bool,

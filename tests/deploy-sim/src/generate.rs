@@ -35,10 +35,8 @@ impl Simulation {
         self.invent_project();
 
         let is_takeover = self.chance(20);
-        for service in self.project.services.values_mut() {
-            if is_takeover {
-                service.hosts = [0].into();
-            }
+        for service in self.project.services.values_mut().filter(|_| is_takeover) {
+            service.hosts = [0].into();
         }
         self.trace_changes(&Project::default());
 
@@ -87,8 +85,7 @@ impl Simulation {
         }
 
         for server in 0..self.world.servers.len() {
-            let Self { world, .. } = self;
-            let own = &world.servers[server];
+            let own = &self.world.servers[server];
             let is_ill = own.is_disk_full || matches!(own.reach, Reach::Away | Reach::Partitioned);
             let is_away = own.reach == Reach::Away;
             let keepers = own.containers.iter().filter(|own| own.place.is_some());

@@ -168,7 +168,7 @@ impl Simulation {
 
     /// Does what a refusal advises. Returns whether that allows another attempt.
     pub(crate) fn answer(&mut self, refusal: &Refusal, invocation: &mut Invocation) -> bool {
-        let keeps = rand::RngExt::random_bool(&mut self.random, 0.5);
+        let keeps = self.chance(50);
         let before = invocation.arguments();
         let consent = &mut invocation.consent;
         let index_of =

@@ -12,7 +12,43 @@ const SEEDS_VARIABLE: &str = "WEAVE_DEPLOY_SEEDS";
 const USUAL_SEEDS: RangeInclusive<u64> = 1..=1000;
 
 /// What the usual seeds must come across, so that they don't pass for lack of trying.
-const EXPECTED: &[(&str, &str)] = &[];
+const EXPECTED: &[(&str, &str)] = &[
+    ("success", "Up Rollback Down Pull"),
+    ("preview", "Up Rollback Down"),
+    ("recovery", "Up Rollback Down Pull"),
+    (
+        "failure",
+        "Unchanged Incomplete Stuck Ailing Undone NotUndone",
+    ),
+    (
+        "refusal",
+        "Behind IgnoredOverride LostSettings OtherProject SecondCopy NetworkChanged",
+    ),
+    (
+        "refusal",
+        "DroppedServer Partitioned OtherMachine DataOnAbsentServer OutdatedCopy",
+    ),
+    ("refusal", "DataLoss Downgrade Conflict UntrackedBesideData"),
+    ("refusal", "ImageRemoved ShareLost NoEarlierRelease NotKept"),
+    ("loss", "Elsewhere LeftBehind OnFormer Split Unmounted"),
+    (
+        "incident",
+        "CutSsh Interrupt CutPower FillDisk Prune Replace StepClock MoveTag Stop",
+    ),
+    (
+        "incident",
+        "LoseLedger LoseRecords RestoreRecords GoAway Partition Recover Revoke",
+    ),
+    ("incident", "Write Hotfix"),
+    (
+        "trouble",
+        "Broken Disconnected DiskFull NoRoomForImage ImageMissing",
+    ),
+    (
+        "step",
+        "Supply WriteFiles Fence Drain StartBeside RemoveNetworks RemoveVolumes Forget",
+    ),
+];
 
 fn chosen_seeds() -> Option<RangeInclusive<u64>> {
     let text = std::env::var(SEEDS_VARIABLE).ok()?;

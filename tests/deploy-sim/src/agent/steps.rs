@@ -66,8 +66,8 @@ impl Session<'_> {
             Step::List(services) => self.list(index, services)?,
             Step::Drain(ids) => {
                 for container in &mut server.containers {
-                    container.is_unlisted |= ids.contains(&container.id);
                     if ids.contains(&container.id) {
+                        container.is_unlisted = true;
                         container.name = format!("{}-unlisted", container.id);
                     }
                 }

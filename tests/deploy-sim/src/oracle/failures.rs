@@ -13,7 +13,7 @@ use crate::container::Place;
 use crate::invocation::Verb;
 use crate::project::Project;
 use crate::registry::Registry;
-use crate::server::{Reach, Server, host_name};
+use crate::server::{Network, Reach, Server, host_name};
 use crate::simulation::Outcome;
 use crate::world::World;
 
@@ -202,7 +202,7 @@ impl Oracle {
             Refusal::NetworkChanged => {
                 let mut servers = command.members.iter().map(|index| &world.servers[*index]);
                 matches!(command.invocation.verb, Verb::Up(_))
-                    && servers.any(|server| server.network == Some(crate::server::Network::Bridge))
+                    && servers.any(|server| server.network == Some(Network::Bridge))
             }
             _ => false,
         }

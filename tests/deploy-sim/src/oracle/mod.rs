@@ -4,10 +4,11 @@
 //! |---|---|
 //! | data is safe | `data` |
 //! | nothing changes unasked | `stability` |
-//! | status 0 means that each server runs exactly the release | `releases` |
+//! | status 0 means that each server runs exactly the release | `arrival`, `releases` |
 //! | the way back works | `failures` |
 //! | a command touches only its own project | this one |
 
+mod arrival;
 mod data;
 mod failures;
 mod releases;
@@ -28,7 +29,7 @@ use crate::config::{Config, NEIGHBOURS_VOLUME, PASSWORD, Storage};
 use crate::incident::Incident;
 use crate::invocation::{Directory, Invocation, Verb};
 use crate::project::Project;
-use crate::server::{Commands, NAMESAKES_VOLUME, Reach};
+use crate::server::{Commands, NAMESAKES_VOLUME};
 use crate::simulation::Outcome;
 use crate::world::{Effect, World};
 
@@ -382,10 +383,7 @@ fn check_secrets(world: &World, command: &Command, outcome: &Outcome) -> Finding
             has_volumes: true,
         };
     let mut servers = command.members.iter().map(|index| &world.servers[*index]);
-    let is_clean = servers.all(|server| {
-        server.reach == Reach::Revoked
-            || (server.records.shares.is_empty() && server.share.is_none())
-    });
+    let is_clean = servers.all(|server| server.records.shares.is_empty() && server.share.is_none());
 
     Rule::OwnProjectOnly.demand(
         !erases

@@ -11,6 +11,9 @@ use weave_release::model::FailureAction;
 use super::{Command, Finding, Oracle, Rule};
 use crate::config::{PASSWORD, Restart};
 use crate::container::{Container, Maker};
+use crate::incident::Incident::{
+    CutPower, LoseLedger, LoseRecords, Prune, Replace, RestoreRecords, Stop,
+};
 use crate::invocation::Verb;
 use crate::project::{Project, Service};
 use crate::registry::Artifact;
@@ -31,7 +34,7 @@ pub(super) struct Promises {
     /// Services of which some replica serves at any moment.
     available: Services,
     /// Whether the servers ran one complete release when the command began.
-    was_settled: bool,
+    pub was_settled: bool,
 }
 
 impl Promises {
@@ -293,8 +296,6 @@ pub(super) fn check_promises(world: &World, command: &Command) -> Finding {
 
 impl Command {
     fn incident_may_change_images(&self) -> bool {
-        use crate::incident::Incident::{LoseLedger, LoseRecords, Prune, Replace, RestoreRecords};
-
         matches!(
             self.incident,
             Some(Prune | Replace(_) | LoseLedger | LoseRecords | RestoreRecords)
@@ -302,14 +303,6 @@ impl Command {
     }
 
     fn incident_may_change_containers(&self) -> bool {
-        use crate::incident::Incident::{CutPower, Stop};
-
         self.incident_may_change_images() || matches!(self.incident, Some(CutPower | Stop(_)))
-    }
-}
-
-impl Command {
-    pub(super) fn promises_were_settled(&self) -> bool {
-        self.promises.was_settled
     }
 }

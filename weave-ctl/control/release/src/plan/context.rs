@@ -60,6 +60,13 @@ impl<'a> Context<'a> {
             .collect()
     }
 
+    /// Returns whether a fact is lacking, so that the plan will be made again.
+    pub fn has_questions(&self) -> bool {
+        self.servers
+            .iter()
+            .any(|server| *server.query.borrow() != Query::default())
+    }
+
     pub fn note(&self, text: String) {
         self.notes.borrow_mut().insert(text);
     }

@@ -3,9 +3,9 @@
 use super::checks;
 use super::context::{Context, Server};
 use super::data::{DataGuard, Direction};
-use super::files::settle_mounts;
 use super::holdings::{Hindsight, holdings};
 use super::images::{self, Supplies};
+use super::mounts::settle_mounts;
 use super::output::Plan;
 use super::recall::{add_what_runs, leave_alone, way_back};
 use super::rollout::{Rollout, record_servers};

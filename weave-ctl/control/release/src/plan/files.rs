@@ -1,4 +1,4 @@
-//! Decides what each mount gets, and updates the paths that containers may write too.
+//! Updates the paths that containers may write too.
 //!
 //! Such an update is a merge of three versions: the release's, the server's, and the one that a
 //! deployment has last brought. What only the server has changed stays, and what both have changed is refused.
@@ -7,193 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::context::{Context, Server};
+use super::mounts::{mounts, presence, rooted};
 use crate::Services;
 use crate::data::Presence;
-use crate::goal::Sources;
+
 use crate::manifest::{self, FileChanges, Found, MAX_OTHERS, ManagedFile, Scan};
-use crate::origin::Origin;
+
 use crate::refusal::Refusal;
 use crate::share::{MountedTree, Share};
-use crate::tree::{
-    Access, ContentHash, Tree, TreeEntry, is_same_in_any_clone, is_within, list_paths, resolve,
-    spelled,
-};
-
-fn presence(server: &Server<'_>, root: &Path) -> Presence {
-    server.presence("", &server.place(&spelled(root)))
-}
-
-/// Returns the mounts of a share's managed services.
-fn mounts(share: &Share) -> BTreeMap<&PathBuf, &MountedTree> {
-    share
-        .managed()
-        .flat_map(|(_, service)| &service.files)
-        .collect()
-}
-
-/// Returns a tree with paths that are relative to the project's directory.
-fn rooted(root: &Path, tree: &Tree) -> Tree {
-    tree.iter()
-        .map(|(path, entry)| (resolve(root, path), entry.clone()))
-        .collect()
-}
-
-/// Adapts the mounts of a share from the sources to what its server already has.
-pub(super) fn settle_mounts(
-    context: &Context<'_>,
-    sources: &Sources,
-    server: &Server<'_>,
-    share: &mut Share,
-) -> Result<(), Refusal> {
-    let mut settled = BTreeMap::new();
-
-    for (root, mount) in mounts(share) {
-        let running = share
-            .managed()
-            .filter_map(|(name, _)| server.running_version(name));
-        let released = context
-            .current_share(server)
-            .into_iter()
-            .flat_map(|share| share.services.values());
-        let earlier: Vec<&MountedTree> = running
-            .chain(released)
-            .filter_map(|service| service.files.get(root))
-            .collect();
-
-        check_complete(server, root, mount, &earlier)?;
-        settled.insert(
-            root.clone(),
-            settle(context, sources, server, (root, mount), &earlier),
-        );
-    }
-
-    for (_, service) in share
-        .services
-        .iter_mut()
-        .filter(|(name, _)| !share.left_alone.contains(*name))
-    {
-        for (root, mount) in &mut service.files {
-            mount.clone_from(&settled[root]);
-        }
-    }
-    Ok(())
-}
-
-/// Fails if the deploying machine lacks a path that has to come from there.
-fn check_complete(
-    server: &Server<'_>,
-    root: &Path,
-    mount: &MountedTree,
-    earlier: &[&MountedTree],
-) -> Result<(), Refusal> {
-    if mount.tree.is_some() || mount.empty.is_some() {
-        return Ok(());
-    }
-
-    if mount.is_file && presence(server, root) == Presence::Missing {
-        return Err(Refusal::MissingFile {
-            host: server.host.to_owned(),
-            path: root.to_owned(),
-            location: server.directories.live(root),
-        });
-    }
-
-    // A writable path that Git has come to ignore is data now, which a clone doesn't have.
-    let lost = earlier
-        .iter()
-        .find(|earlier| !mount.is_file && earlier.tree.is_some());
-    match lost {
-        Some(lost) if !lost.is_live || !server.is_ignored(root) => {
-            Err(Refusal::MissingDirectory(root.to_owned()))
-        }
-        _ => Ok(()),
-    }
-}
-
-fn settle(
-    context: &Context<'_>,
-    sources: &Sources,
-    server: &Server<'_>,
-    (root, mount): (&Path, &MountedTree),
-    earlier: &[&MountedTree],
-) -> MountedTree {
-    let mut mount = mount.clone();
-    let Some(tree) = mount
-        .tree
-        .as_ref()
-        .and_then(|hash| sources.listings.get(hash))
-    else {
-        return mount;
-    };
-
-    // If the sources are the server's own directory, what containers write is already in place.
-    let is_own_directory = sources
-        .checkout
-        .on_server
-        .as_ref()
-        .is_some_and(|(host, path)| host == server.host && *path == server.directories.project);
-    if mount.is_live
-        && is_own_directory
-        && !context
-            .request
-            .project
-            .origin
-            .as_ref()
-            .is_some_and(Origin::is_repository)
-    {
-        return MountedTree {
-            tree: None,
-            untracked: BTreeSet::new(),
-            ..mount
-        };
-    }
-
-    // A snapshot would hide what, say, a job on the server puts there.
-    if !mount.is_live
-        && !mount.is_file
-        && presence(server, root) == Presence::Data
-        && let Some(scan) = server.scan(root, rooted(root, tree).keys())
-    {
-        let was_superseded = |path: &&PathBuf| {
-            earlier
-                .iter()
-                .any(|earlier| earlier.superseded.contains(*path))
-        };
-        let (old, added): (Vec<_>, Vec<_>) = scan
-            .others
-            .iter()
-            .filter(|path| *path != root)
-            .partition(was_superseded);
-        let replaced = scan
-            .found
-            .iter()
-            .filter(|(_, found)| matches!(found, Found::Content(_)));
-
-        mount.is_live = !added.is_empty();
-        mount.superseded = replaced
-            .map(|(path, _)| path)
-            .chain(old)
-            .filter(|_| !mount.is_live)
-            .cloned()
-            .collect();
-    }
-
-    let checkout = |mount: &MountedTree| mount.checkout.unwrap_or(Access::FILE);
-    let equivalent = earlier.iter().find(|earlier| {
-        earlier.tree == mount.tree
-            || earlier
-                .tree
-                .as_ref()
-                .and_then(|hash| server.listing(hash))
-                .is_some_and(|listing| {
-                    is_same_in_any_clone((listing, checkout(earlier)), (tree, checkout(&mount)))
-                })
-    });
-    if let Some(earlier) = equivalent {
-        (mount.tree, mount.checkout) = (earlier.tree.clone(), earlier.checkout.or(mount.checkout));
-    }
-    mount
-}
+use crate::tree::{Access, ContentHash, Tree, TreeEntry, is_within, list_paths};
 
 /// What to do about a file that can't be written without harm.
 #[derive(Clone, Copy, PartialEq, Eq)]

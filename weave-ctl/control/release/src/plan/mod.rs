@@ -6,9 +6,10 @@
 //! | which services a server gets | `deploy`, and `recall` for an earlier release |
 //! | which image a service gets | `images` |
 //! | where data lies, and what keeps it safe | `holdings`, `data` |
-//! | which files are written or deleted | `files` |
+//! | what a mount gets, and which files are written or deleted | `mounts`, `files` |
 //! | whether a service's containers change | `changes` |
 //! | the order of the steps | `order`, `steps`, `rollout` |
+//! | what is recorded first, and what follows a failure | `safeguards` |
 
 mod changes;
 mod checks;
@@ -19,6 +20,7 @@ mod deploy;
 mod files;
 mod holdings;
 mod images;
+mod mounts;
 mod order;
 mod output;
 mod pull;
@@ -26,6 +28,7 @@ mod recall;
 mod removal;
 mod rollout;
 mod run;
+mod safeguards;
 mod steps;
 
 use std::collections::BTreeMap;

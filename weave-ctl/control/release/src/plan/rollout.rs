@@ -8,7 +8,6 @@ use super::changes::{Comparison, ServiceChange, StartMode, add_restarts};
 use super::context::{Context, Server};
 use super::data::Direction;
 use super::files::FileUpdates;
-use super::holdings::{self, Hindsight};
 use super::images::{Provided, Supplies};
 use super::order::{self, Level};
 use super::output::{Plan, ServerSummary, ServiceSummary};
@@ -18,19 +17,18 @@ use crate::container::Container;
 use crate::data::DataRecord;
 use crate::goal::Destination;
 use crate::health::is_steady;
-use crate::ledger::{Ending, FORMER, Ledger, LogEntry, Release, ReleaseNumber, Verb};
+use crate::ledger::{FORMER, Release, ReleaseNumber};
 use crate::manifest::FileChanges;
-use crate::model::FailureAction;
 use crate::refusal::Refusal;
 use crate::share::Share;
 use crate::snapshot::NetworkQuery;
-use crate::step::{Action, Change, Reason, Step, Wave};
+use crate::step::{Change, Reason, Wave};
 use crate::tree::{ContentHash, Tree};
 
 /// Time for which the latest crash of a container is worth a word.
 const RECENT_CRASH: Duration = Duration::from_mins(10);
 
-type Changes<'a> = BTreeMap<&'a String, ServiceChange<'a>>;
+pub(super) type Changes<'a> = BTreeMap<&'a String, ServiceChange<'a>>;
 
 pub(super) struct Rollout<'a> {
     pub context: &'a Context<'a>,
@@ -85,6 +83,10 @@ impl Rollout<'_> {
         let files = self.file_updates()?;
         let changes = self.changes(&outdated, &files);
         self.check_trees(&changes)?;
+        if context.has_questions() {
+            return Ok(Plan::default());
+        }
+
         let levels = order::levels(&changes);
 
         let mut servers = Vec::new();
@@ -371,179 +373,6 @@ impl Rollout<'_> {
         };
 
         is_recorded && self.preparation.is_empty() && servers.iter().all(is_quiet)
-    }
-
-    /// Returns the ledger that says what is about to happen.
-    fn begun_ledger(&self, changes: &[Changes<'_>]) -> Ledger {
-        let Context {
-            history, request, ..
-        } = self.context;
-        let release = &self.destination.release;
-
-        let mut ledger = history.next();
-        ledger.begin(release);
-        ledger.claims = holdings::claims(self.context, &self.destination.shares, self.holdings);
-
-        // A claim that this release repeats stays a claim until its container is seen to be ready.
-        let is_open = |claim: &DataRecord| {
-            let is_ready = self
-                .context
-                .server(&claim.machine)
-                .is_some_and(|server| server.containers_of(&claim.service).any(is_steady));
-            !is_ready
-                && ledger.claims.iter().any(|new| {
-                    new.is_about(claim)
-                        && new
-                            .image
-                            .as_ref()
-                            .zip(claim.image.as_ref())
-                            .is_some_and(|(new, old)| new.is_same(old))
-                })
-        };
-        let data = match self.direction {
-            Direction::Undo => self.holdings.to_vec(),
-            _ => holdings::holdings(self.context, Hindsight::Unwatched, |claim| !is_open(claim)),
-        };
-        ledger.set_data(data);
-
-        let restarted = changes
-            .iter()
-            .flatten()
-            .filter(|(_, own)| own.change == Change::Restart);
-        ledger.owed_restarts = restarted.map(|(name, _)| (*name).clone()).collect();
-
-        let verb = match self.direction {
-            Direction::Forward => Verb::Up,
-            Direction::Back => Verb::Rollback,
-            Direction::Undo => {
-                ledger.end_log_entry(Ending::Failed);
-                return ledger;
-            }
-        };
-        let (number, commit) = (release.number, release.commit.clone());
-        ledger.add_to_log(LogEntry {
-            number,
-            time: request.now,
-            user: request.user.clone(),
-            commit,
-            verb,
-            ending: Ending::Incomplete,
-        });
-        ledger
-    }
-
-    /// Adds the steps that come before the first change of a container, and those that withdraw them.
-    fn add_records(&self, plan: &mut Plan, changes: &[Changes<'_>]) {
-        let context = self.context;
-        let Destination {
-            release, shares, ..
-        } = &self.destination;
-        let (mut staging, mut saving) = (self.preparation.clone(), Wave::new());
-
-        for ((server, share), changes) in context.servers.iter().zip(shares).zip(changes) {
-            let changing = changes.iter().filter(|(_, own)| own.change != Change::Keep);
-            let action = |step| Action::new(server.index, step, Reason::Bookkeeping);
-
-            if self.direction != Direction::Forward {
-                staging.push(action(Step::FreeReserve));
-            }
-            staging.push(action(Step::Stage {
-                share: share.clone(),
-                services: changing.map(|(name, _)| (*name).clone()).collect(),
-            }));
-            if !release.is_behind_on(&server.machine) {
-                saving.push(action(Step::SaveShare {
-                    number: release.number,
-                    share: share.clone(),
-                }));
-            }
-        }
-
-        let mut ledger = self.begun_ledger(changes);
-        plan.preparation = vec![staging, saving, context.record(&ledger)];
-        plan.retreat = context.record(&Ledger {
-            last_number: ledger.last_number,
-            data: ledger.data.clone(),
-            retired: ledger.retired.clone(),
-            ..context.history.next().next()
-        });
-
-        ledger.end_log_entry(Ending::Failed);
-        plan.surrender = context.record(&ledger.next());
-        plan.destination = Some(self.destination.clone());
-    }
-
-    fn add_way_back(&self, plan: &mut Plan, changes: &[Changes<'_>]) {
-        if self.direction == Direction::Undo {
-            return persist(plan.preparation.iter_mut().chain(&mut plan.waves).flatten());
-        }
-        let Some(way_back) = &self.way_back else {
-            return;
-        };
-
-        let mut shares = way_back.shares.iter().zip(&self.destination.shares);
-        let is_repair = way_back.release.number == self.destination.release.number
-            && shares.all(|(one, other)| one.is_equivalent(other));
-        if is_repair {
-            // Going back would be the same again. A failure is only reported, unless it has been pending before.
-            if self.context.history.pending.is_none() {
-                persist(plan.waves.iter_mut().flatten());
-            }
-            return;
-        }
-
-        for (server, changes) in self.context.servers.iter().zip(changes) {
-            let has_data = |own: &ServiceChange<'_>| {
-                !holdings::Mounts::of(server, own.service).local.is_empty()
-                    && !own.service.definition().ignores_volumes()
-                    && !own.is_ailing
-            };
-
-            for (name, own) in changes
-                .iter()
-                .filter(|(_, own)| own.change != Change::Keep && has_data(own))
-            {
-                let step = Step::Await([((*name).clone(), own.expectation.clone())].into());
-                plan.settling.push(
-                    Action::new(server.index, step, Reason::Bookkeeping)
-                        .with(FailureAction::Continue),
-                );
-            }
-        }
-
-        let ailing = changes.iter().map(|changes| {
-            changes
-                .iter()
-                .filter(|(_, own)| own.is_ailing)
-                .map(|(name, _)| (*name).clone())
-                .collect()
-        });
-        plan.way_back = Some(Destination {
-            ailing: ailing.collect(),
-            ..way_back.clone()
-        });
-    }
-}
-
-/// Lets a command go on after a service has failed, so that as much as possible runs.
-fn persist<'a>(actions: impl Iterator<Item = &'a mut Action>) {
-    let mut is_switching = false;
-
-    for action in actions {
-        // The old containers of a switch-over must not go if the new ones have failed.
-        match action.step {
-            Step::StartBeside { .. } => is_switching = true,
-            Step::Remove(_) => is_switching = false,
-            _ => {}
-        }
-
-        let is_for_service = matches!(
-            action.step,
-            Step::Start { .. } | Step::Await(_) | Step::WriteFiles(_) | Step::Stage { .. }
-        );
-        if is_for_service && !is_switching {
-            action.on_failure = FailureAction::Continue;
-        }
     }
 }
 
