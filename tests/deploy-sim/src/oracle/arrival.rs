@@ -36,6 +36,7 @@ impl Oracle {
             project,
             command,
             gaps: &self.gaps,
+            kept: &self.kept,
         };
 
         match (&command.invocation.verb, outcome) {
@@ -117,6 +118,7 @@ struct Arrival<'a> {
     project: &'a Project,
     command: &'a Command,
     gaps: &'a BTreeSet<usize>,
+    kept: &'a Services,
 }
 
 impl Arrival<'_> {
@@ -126,7 +128,9 @@ impl Arrival<'_> {
 
         for name in project.selection(selected) {
             let service = &project.services[&name];
-            let is_kept = self.command.invocation.consent.keep.contains(&name);
+            // Only its share says that a container was told to keep another image than its name means.
+            let is_kept = self.command.invocation.consent.keep.contains(&name)
+                || (self.kept.contains(&name) && !self.gaps.is_disjoint(&service.hosts));
             if !service.hosts.iter().any(|host| members.contains(host)) {
                 continue;
             }

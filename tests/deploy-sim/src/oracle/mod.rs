@@ -75,6 +75,8 @@ pub struct Oracle {
     has_amnesia: bool,
     /// Servers that have lost records, or have missed a command.
     gaps: BTreeSet<usize>,
+    /// Services that have been told to keep their images.
+    kept: Services,
     has_pruned: bool,
     /// Whether `pull` has asked for newer images, which no `up` has deployed everywhere yet.
     has_pulled: bool,
@@ -106,7 +108,7 @@ struct Command {
     has_forgotten: bool,
     is_untidy: bool,
     has_begun_to_change: bool,
-    /// The containers that were on their networks when it began.
+    /// The containers that were serving without a twin when it began.
     found: BTreeSet<String>,
     /// The servers that lacked their share of the current release when it began.
     without_current: BTreeSet<usize>,
@@ -154,6 +156,7 @@ impl Oracle {
         let known = members.iter().fold(0, |known, index| {
             known | world.servers[*index].records.witnessed
         });
+        self.kept.extend(invocation.consent.keep.iter().cloned());
         self.has_amnesia |= known != self.recorded;
         self.newest_commit = self.newest_commit.max(project.commit);
 
@@ -174,7 +177,10 @@ impl Oracle {
             is_untidy: false,
             found: world
                 .containers()
-                .filter(|(_, own)| own.is_attached && !own.is_unlisted)
+                .filter(|(server, own)| {
+                    own.serves(world.now)
+                        && world.servers[*server].containers_of(&own.service).count() == 1
+                })
                 .map(|(_, own)| own.id.clone())
                 .collect(),
             has_begun_to_change: false,

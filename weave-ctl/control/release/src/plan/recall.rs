@@ -194,9 +194,13 @@ fn note_absent_servers(context: &Context<'_>, release: &mut Release) -> Result<(
         record.is_behind = is_absent && context.request.without.contains(&record.host);
 
         if is_absent && !record.is_behind && !record.services.is_empty() {
-            return Err(Refusal::OtherMachine {
-                host: record.host.clone(),
-                number: release.number,
+            let (host, number) = (record.host.clone(), release.number);
+            let name = context.request.project.name.clone();
+
+            return Err(if context.is_away(machine) {
+                Refusal::DroppedServer { name, host }
+            } else {
+                Refusal::OtherMachine { host, number }
             });
         }
     }
