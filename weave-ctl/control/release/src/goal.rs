@@ -147,6 +147,8 @@ pub struct Settings {
     pub present: BTreeSet<String>,
     /// Those that the project uses, and that are missing or empty.
     pub absent: BTreeSet<String>,
+    /// Variables of containers that a Compose file sets, rather than an env file.
+    pub written: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, Default)]

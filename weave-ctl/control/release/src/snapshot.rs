@@ -121,6 +121,8 @@ pub struct NetworkQuery {
     pub left_alone: Services,
     /// Whether plain Compose is to be kept from using the networks.
     pub is_fenced: bool,
+    /// Whether that also goes for those that an undone takeover has left open to it.
+    pub fences_anew: bool,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

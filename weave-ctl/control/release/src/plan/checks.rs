@@ -194,6 +194,9 @@ pub(super) fn checkout_is_complete(
     if lost.is_empty() {
         // A variable of an `env_file` shows only in the services.
         lost = emptied_variables(context, shares);
+        if let Some(settings) = &checkout.settings {
+            lost.retain(|name| !settings.written.contains(name));
+        }
     }
 
     let names = &lost - &context.request.consent.unset;

@@ -244,11 +244,21 @@ impl Merge<'_> {
                 ),
                 // Nothing is lost if, say, an admin has replaced an empty directory with a link.
                 (None, _) if *found == Found::Directory || self.mount.tree.is_none() => {}
+                // The files in it show whether the release has changed it too.
+                (None, _) if self.has_delivered_into(path) => {}
                 (None, _) => self.clash(&mut merged, path, entry),
             }
         }
 
         merged
+    }
+
+    fn has_delivered_into(&self, directory: &Path) -> bool {
+        let mut following = self.scan.manifest.range(directory.to_owned()..);
+
+        following
+            .next()
+            .is_some_and(|(path, _)| path != directory && path.starts_with(directory))
     }
 
     fn is_own(&self, path: &Path) -> bool {

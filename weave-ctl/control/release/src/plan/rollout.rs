@@ -52,12 +52,16 @@ pub(super) fn networks_of(
     number: ReleaseNumber,
 ) -> NetworkQuery {
     let left_alone = &share.left_alone & &server.services();
+    let is_fenced = !server.directories.is_in_store && number != FORMER;
 
     NetworkQuery {
         outline: share.outline.clone(),
         placed: share.services.keys().chain(&left_alone).cloned().collect(),
         left_alone,
-        is_fenced: !server.directories.is_in_store && number != FORMER,
+        is_fenced,
+        fences_anew: is_fenced
+            && server.ledger.releases.is_empty()
+            && server.shares.contains_key(&FORMER),
     }
 }
 

@@ -64,12 +64,14 @@ pub(super) async fn outdated(
 
     // Networks that are merely unused go at the end. If a takeover is undone, plain Compose must work again.
     let is_wrongly_fenced = |name: &String| {
-        !query.is_fenced
-            && host.docker_networks.get(name).is_some_and(|network| {
-                network.is_fenced
-                    && network.project == outline.name
-                    && network.containers.is_empty()
-            })
+        host.docker_networks.get(name).is_some_and(|network| {
+            let is_wrong = if network.is_fenced {
+                !query.is_fenced
+            } else {
+                query.fences_anew
+            };
+            is_wrong && network.project == outline.name && network.containers.is_empty()
+        })
     };
     Ok(plan
         .used_names()

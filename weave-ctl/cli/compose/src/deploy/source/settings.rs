@@ -74,6 +74,15 @@ impl ProjectReader {
             };
         }
 
+        for (_, service) in entries(&document["services"]) {
+            let listed = items(&service["environment"])
+                .filter_map(|entry| entry.as_str()?.split('=').next());
+            let mapped = entries(&service["environment"]).map(|(name, _)| name.as_str());
+            settings
+                .written
+                .extend(listed.chain(mapped).map(str::to_owned));
+        }
+
         let mut env_files = BTreeSet::new();
         let services = entries(&document["services"]);
         for entry in services.flat_map(|(_, service)| items(&service["env_file"])) {
