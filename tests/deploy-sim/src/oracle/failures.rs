@@ -3,9 +3,10 @@
 
 use weave_release::command::{CommandFailure, Fault};
 use weave_release::data::DataPlace;
+use weave_release::ledger::FORMER;
 use weave_release::refusal::{Loss, LossKind, Refusal};
 
-use super::data::{Store, is_anonymous};
+use super::lineage::{Store, is_anonymous};
 use super::releases::Deployed;
 use super::{Command, Finding, Oracle, Rule};
 use crate::agent::Trouble;
@@ -63,7 +64,7 @@ impl Oracle {
             Verb::Rollback(_) if forward.contains(&Trouble::Broken) => {
                 command.target.as_ref().map(|target| target.number)
             }
-            _ if back.contains(&Trouble::Broken) => self.releases.stack.last().copied(),
+            _ if back.contains(&Trouble::Broken) => command.way_back,
             _ => None,
         };
         let release = returned_to
@@ -331,7 +332,17 @@ impl Oracle {
     /// Returns whether the image that an earlier release has for a service may be on none of the servers.
     fn lacks_image(&self, world: &World, command: &Command, service: &str) -> bool {
         let Some(release) = self.wanted_release(command, service) else {
-            return self.may_have_lost_images();
+            let mut releases = self
+                .releases
+                .all
+                .iter()
+                .filter(|release| release.number != FORMER)
+                .peekable();
+            let is_always_job =
+                releases.peek().is_some() && releases.all(|release| release.jobs.contains(service));
+
+            return self.may_have_lost_images()
+                && !(is_always_job && self.knows_releases() && !self.releases.stack.is_empty());
         };
         if command.invocation.consent.keep.contains(service) {
             return self.has_pruned;
@@ -342,6 +353,7 @@ impl Oracle {
             .iter()
             .filter(|((_, name), _)| name == service);
         self.has_pruned
+            && !release.jobs.contains(service)
             && versions.any(|(_, version)| {
                 let mut servers = command.members.iter().map(|index| &world.servers[*index]);
                 let image = version.image.as_ref().filter(|image| image.build.is_some());

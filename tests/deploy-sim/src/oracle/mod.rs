@@ -2,7 +2,7 @@
 //!
 //! | Rule | Module |
 //! |---|---|
-//! | data is safe | `data` |
+//! | data is safe | `data`, `lineage` |
 //! | nothing changes unasked | `stability` |
 //! | status 0 means that each server runs exactly the release | `arrival`, `releases` |
 //! | the way back works | `failures` |
@@ -11,6 +11,7 @@
 mod arrival;
 mod data;
 mod failures;
+mod lineage;
 mod releases;
 mod stability;
 
@@ -18,10 +19,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_release::Services;
 use weave_release::command::{CommandFailure, Event};
-use weave_release::ledger::Release;
+use weave_release::ledger::{Release, ReleaseNumber};
 use weave_release::step::Step;
 
-use self::data::DataHistory;
+use self::lineage::{DataHistory, Store};
 use self::releases::ReleaseHistory;
 use self::stability::Promises;
 use crate::agent::Trouble;
@@ -99,6 +100,8 @@ struct Command {
     kept: Services,
     /// The services to which its plan gives a writable directory of the project's files.
     with_directories: Services,
+    /// The release to which it has returned after a failure.
+    way_back: Option<ReleaseNumber>,
     /// The number of troubles that preceded the return to what ran before.
     return_after: Option<usize>,
     troubles: Vec<Trouble>,
@@ -106,6 +109,7 @@ struct Command {
     incident: Option<Incident>,
     is_settling: bool,
     has_forgotten: bool,
+    has_lost_records: bool,
     is_untidy: bool,
     has_begun_to_change: bool,
     /// The containers that were serving without a twin when it began.
@@ -174,6 +178,8 @@ impl Oracle {
             incident: None,
             is_settling: false,
             has_forgotten: false,
+            has_lost_records: false,
+            way_back: None,
             is_untidy: false,
             found: world
                 .containers()
@@ -235,7 +241,10 @@ impl Oracle {
             self.has_pulled |= invocation.verb == Verb::Pull;
 
             if command.has_forgotten && !(outcome.is_ok() && is_complete) {
-                self.gaps.extend(&command.members);
+                for server in &command.members {
+                    self.gaps.insert(*server);
+                    self.releases.note_loss(*server);
+                }
             }
         }
         if self.recorded & command.own == 0 {
@@ -252,6 +261,11 @@ impl Oracle {
         if let Incident::LoseLedger | Incident::LoseRecords | Incident::RestoreRecords = incident {
             self.gaps.insert(server);
             self.releases.note_loss(server);
+
+            // A command reads the records again before it concludes.
+            if let Some(command) = &mut self.command {
+                command.has_lost_records = true;
+            }
         }
 
         if let Some(command) = &mut self.command {
@@ -304,7 +318,8 @@ impl Oracle {
                 self.data.note_plan(world, command);
             }
             Event::Begun => {}
-            Event::Returning(..) => {
+            Event::Returning(_, number) => {
+                command.way_back = Some(number);
                 command.return_after = Some(command.troubles.len());
                 command.is_settling = true;
             }
@@ -333,7 +348,15 @@ impl Oracle {
         if let Step::Record(ledger) = step
             && is_done
         {
-            world.servers[server].records.witnessed = command.known | command.own;
+            let still_known = command.members.iter().fold(0, |known, index| {
+                known | world.servers[*index].records.witnessed
+            });
+            let known = if command.has_lost_records {
+                command.known & still_known
+            } else {
+                command.known
+            };
+            world.servers[server].records.witnessed = known | command.own;
             self.recorded |= command.own;
             self.gaps
                 .extend((0..world.servers.len()).filter(|index| !command.members.contains(index)));
@@ -376,7 +399,7 @@ impl Oracle {
         }
     }
 
-    pub(crate) fn note_write(&mut self, service: &str, store: data::Store) {
+    pub(crate) fn note_write(&mut self, service: &str, store: Store) {
         self.data.note_write(service, store);
     }
 }

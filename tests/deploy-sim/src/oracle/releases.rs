@@ -40,6 +40,8 @@ pub(super) struct Deployed {
     pub containers: BTreeMap<String, String>,
     /// Services that were told to keep their images, which the sources don't ask for.
     pub kept: Services,
+    /// Services that others wait for, and that a return doesn't repeat.
+    pub jobs: Services,
     /// The servers that took part.
     pub servers: BTreeSet<usize>,
     /// Services of which it says nothing: those that it left alone while they were not in order, and those
@@ -208,9 +210,7 @@ impl ReleaseHistory {
                         .retain(|server| !command.without_current.contains(server));
                 }
             }
-            if command.return_after.is_some()
-                && release.number == *self.stack.last().unwrap_or(&FORMER)
-            {
+            if command.way_back == Some(release.number) {
                 release.vague.extend(kept.iter().cloned());
                 if !matches!(outcome, Err(CommandFailure::Undone { .. })) {
                     let keepers = world.containers().filter(|(_, own)| own.place.is_some());
@@ -263,6 +263,11 @@ impl ReleaseHistory {
                 .as_ref()
                 .map_or(0, |commit| commit.time as u32),
             kept: command.invocation.consent.keep.clone(),
+            jobs: project
+                .selection(selected)
+                .into_iter()
+                .filter(|name| project.is_job(name))
+                .collect(),
             ..Deployed::of(world, command)
         };
 

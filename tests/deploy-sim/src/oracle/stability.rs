@@ -102,9 +102,10 @@ impl Oracle {
                     && container.config == service.config
                     && container.files == files
 // Only a record says what the umask and the owner of the earlier checkout were.
-&& (files.is_empty() || has_share(world, *server, container))
-                    && container.is_attached
-                    && service.hosts.contains(server)
+&& (service.config.mounts().next().is_none() || has_share(world, *server, container))
+                    // Compose replaces all of a service's containers on a server, or none.
+&& world.servers[*server].containers_of(name).all(|twin| twin.revision == container.revision && twin.image == container.image)
+&& container.is_attached && service.hosts.contains(server)
                     && world.servers[*server].containers_of(name).count() <= service.replicas
                     && self.releases.has_made(container);
 

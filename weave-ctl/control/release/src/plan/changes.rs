@@ -243,6 +243,11 @@ impl<'a> Comparison<'a> {
             "it has a network_mode"
         } else if !definition.host_ports().is_empty() {
             "it publishes a fixed port; put a proxy in front of it"
+        } else if stale
+            .iter()
+            .any(|container| !container.host_ports.is_empty())
+        {
+            "its old container has a fixed port, which another service may need"
         } else if definition.container_name.is_some() {
             "it has a container_name"
         } else if definition.has_static_address() {

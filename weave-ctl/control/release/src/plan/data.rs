@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::context::{Context, Server};
-use super::holdings::{Hindsight, Mounts, all_records, has_run_well};
+use super::holdings::{Mounts, all_records, history_of};
 use crate::Services;
 use crate::data::{DataPlace, DataRecord, MachineId, Presence};
-use crate::image::{Image, repository_of};
+use crate::image::repository_of;
 use crate::ledger::Release;
 use crate::refusal::{Loss, LossKind, Refusal};
 use crate::share::{ServiceShare, Share};
@@ -79,7 +79,10 @@ impl DataGuard<'_> {
         }
     }
 
-    fn records_of<'r>(&'r self, service: &'r str) -> impl Iterator<Item = &'r DataRecord> + Clone {
+    pub fn records_of<'r>(
+        &'r self,
+        service: &'r str,
+    ) -> impl Iterator<Item = &'r DataRecord> + Clone {
         self.holdings
             .iter()
             .filter(move |record| record.service == service)
@@ -119,7 +122,7 @@ impl DataGuard<'_> {
     }
 
     /// A server that is gone cannot say whether it had anything.
-    fn presence(&self, record: &DataRecord) -> Presence {
+    pub fn presence(&self, record: &DataRecord) -> Presence {
         self.context
             .server(&record.machine)
             .map_or(Presence::Data, |server| {
@@ -263,15 +266,17 @@ impl DataGuard<'_> {
     /// copy of the data may be the newer one, so the user has to choose again.
     fn unproven_move(&self, start: &Start<'_>) -> Option<Loss> {
         let mut left = self.context.history.data.iter().filter(|old| {
-            old.service == *start.name
-                && old.machine != start.server.machine
-                && start.mounts.local.contains(&old.place)
-                && !self.holdings.iter().any(|record| record.is_about(old))
+            old.service == *start.name && !self.holdings.iter().any(|record| record.is_about(old))
         });
         let has_container = start.server.containers_of(start.name).next().is_some();
 
         let old = left.find(|old| !has_container && self.presence(old) == Presence::Data)?;
-        Some(start.loss(&old.place, LossKind::Elsewhere(old.host.clone())))
+        let kind = if start.mounts.all.contains(&old.place) {
+            LossKind::Elsewhere(old.host.clone())
+        } else {
+            LossKind::Unmounted
+        };
+        Some(start.loss(&old.place, kind))
     }
 
     /// Judges a place that the service has never had on its server, and that no record has.
@@ -345,10 +350,7 @@ impl DataGuard<'_> {
             for place in &start.mounts.local {
                 let records = all_records(self.context, self.holdings)
                     .filter(|record| record.place == *place);
-                let own = records
-                    .clone()
-                    .filter(|record| record.service == *start.name)
-                    .max_by_key(|record| record.machine == start.server.machine);
+                let own = history_of(self.context, self.holdings, start.server, start.name, place);
 
                 // Without a record of its own, the service may have been renamed, or be a tool of the same make.
                 let related = records.filter(|record| {
@@ -376,109 +378,6 @@ impl DataGuard<'_> {
         }
 
         services
-    }
-
-    /// Lets a service stay with its data, and on the image that has last run there. Returns whether that
-    /// differs from the shares.
-    fn keep(&self, name: &str, shares: &mut [Share]) -> bool {
-        let has_data = self
-            .records_of(name)
-            .any(|record| self.presence(record) == Presence::Data);
-        let mut is_changed = false;
-
-        for (server, share) in self
-            .context
-            .servers
-            .iter()
-            .zip(shares)
-            .filter(|(_, share)| !share.left_alone.contains(name))
-        {
-            let records: Vec<&DataRecord> = self
-                .records_of(name)
-                .filter(|record| record.machine == server.machine)
-                .collect();
-            let container = server.containers_of(name).next().filter(|_| !has_data);
-            let image = records
-                .iter()
-                .find_map(|record| record.image.clone())
-                .or_else(|| container.map(|container| server.image_of(container)));
-            let wanted = share.services.get(name);
-
-            let version = match (image, self.direction) {
-                (None, Direction::Back | Direction::Undo) if has_data => None,
-                (None, _) => continue,
-                (Some(image), Direction::Forward) => wanted.map(|wanted| ServiceShare {
-                    image: as_in(wanted, image),
-                    ..wanted.clone()
-                }),
-                (Some(image), _) => {
-                    let version = self.version_for(server, name, (&image, &records), wanted);
-                    version.map(|version| ServiceShare {
-                        image: as_in(version, image),
-                        is_dormant: false,
-                        ..version.clone()
-                    })
-                }
-            };
-
-            is_changed |= match (&version, wanted) {
-                (Some(version), Some(wanted)) => {
-                    version.model != wanted.model || !version.image.is_same(&wanted.image)
-                }
-                (version, wanted) => version.is_some() != wanted.is_some(),
-            };
-            match version {
-                Some(version) => share.services.insert(name.to_owned(), version),
-                None => share.services.remove(name),
-            };
-        }
-
-        is_changed
-    }
-
-    /// Returns the version of a service that suits its data best. An image may need the settings with
-    /// which it has run well, but those of a release that has failed are the last resort.
-    fn version_for<'v>(
-        &'v self,
-        server: &'v Server<'v>,
-        name: &'v str,
-        (image, records): (&Image, &[&DataRecord]),
-        wanted: Option<&'v ServiceShare>,
-    ) -> Option<&'v ServiceShare> {
-        let has_data = |version: &&ServiceShare| {
-            let mounts = Mounts::of(server, version);
-            records
-                .iter()
-                .all(|record| mounts.all.contains(&record.place) || mounts.may_imply(&record.place))
-        };
-
-        let proven = server
-            .containers_of(name)
-            .filter(|container| has_run_well(server, container, Hindsight::Unwatched))
-            .filter_map(|container| server.version_of(container));
-        let releases = self.context.history.releases.iter().rev();
-        let released = releases.filter_map(|release| server.share_of(release)?.services.get(name));
-        let candidates = wanted
-            .into_iter()
-            .chain(proven)
-            .chain(released)
-            .filter(has_data);
-
-        candidates
-            .clone()
-            .find(|version| version.image.is_same(image))
-            .or(candidates.clone().next())
-            .or(server.running_version(name))
-            .or(wanted)
-    }
-}
-
-/// Returns an image as a service describes it, if the service has that image.
-fn as_in(service: &ServiceShare, image: Image) -> Image {
-    if service.image.is_same(&image) {
-        service.image.clone()
-    } else {
-        image
     }
 }
 

@@ -356,6 +356,20 @@ pub(super) fn all_records<'a>(
     holdings.iter().chain(left)
 }
 
+/// Returns the record that says which images have opened a service's data at a place. If the server has
+/// none, it is another server's, because the history of the data follows a copy of it.
+pub(super) fn history_of<'a>(
+    context: &Context<'a>,
+    holdings: &'a [DataRecord],
+    server: &Server<'_>,
+    service: &str,
+    place: &DataPlace,
+) -> Option<&'a DataRecord> {
+    all_records(context, holdings)
+        .filter(|record| record.service == service && record.place == *place)
+        .max_by_key(|record| record.machine == server.machine)
+}
+
 /// Returns the records that the managed services of some shares will have once they have run well.
 pub(super) fn claims(
     context: &Context<'_>,
@@ -369,10 +383,7 @@ pub(super) fn claims(
             for place in Mounts::of(server, service).local {
                 let mut claim = new_record(server, name, place);
 
-                // The history of the data follows a copy of it.
-                let earlier = all_records(context, holdings)
-                    .filter(|record| record.service == *name && record.place == claim.place);
-                if let Some(record) = earlier.max_by_key(|record| record.machine == claim.machine) {
+                if let Some(record) = history_of(context, holdings, server, name, &claim.place) {
                     (claim.image, claim.superseded) =
                         (record.image.clone(), record.superseded.clone());
                 }
