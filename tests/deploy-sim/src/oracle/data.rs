@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use super::lineage::{DataHistory, Lineage, Store, is_anonymous, store_of};
+use super::lineage::{DataHistory, Lineage, Store, is_anonymous, is_original, store_of};
 use super::{Command, Finding, Rule};
 use crate::container::{Container, Place};
 use crate::incident::Incident;
@@ -260,11 +260,6 @@ impl DataHistory {
         }
         Ok(())
     }
-}
-
-/// Returns whether a container or a person has made up this content.
-fn is_original(content: &str) -> bool {
-    content.starts_with("row") || content.starts_with("hotfix")
 }
 
 /// Returns whether the flag names the service in whose directory a path lies.

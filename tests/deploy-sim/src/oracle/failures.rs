@@ -193,6 +193,19 @@ impl Oracle {
                 .all(|name| self.may_downgrade(world, project, command, name)),
 
             Refusal::ImageRemoved { service, .. } => self.lacks_image(world, command, service),
+            // A partial takeover leaves containers of which its release knows nothing.
+            Refusal::ShareLost {
+                host,
+                number,
+                service,
+            } if holds_on(host, &|_, server| !server.directories.is_in_store)
+                && self
+                    .releases
+                    .numbered(*number)
+                    .is_some_and(|release| release.vague.contains(service)) =>
+            {
+                is_rollback
+            }
             Refusal::ShareLost { host, .. } | Refusal::FilesRemoved { host, .. } => {
                 is_rollback && holds_on(host, &has_gap)
             }

@@ -64,7 +64,7 @@ pub(super) fn store_of(server: usize, container: &Container) -> Option<Store> {
 fn has_own_files(world: &World, server: usize, root: &str) -> bool {
     let mut files = world.servers[server].files_in(Path::new(root));
 
-    files.any(|(_, file)| !file.is_deployed)
+    files.any(|(_, file)| is_original(&file.content))
 }
 
 impl DataHistory {
@@ -205,6 +205,18 @@ impl DataHistory {
                     .any(|(server, container)| store_of(server, container).as_ref() == Some(home))
             };
 
+            // Nobody asks for a revoked server's volume without a name once its service is removed.
+            if outcome.is_ok()
+                && command
+                    .target
+                    .as_ref()
+                    .is_some_and(|target| !target.services().contains(service))
+            {
+                homes.retain(|home| {
+                    !is_anonymous(&home.1) || world.servers[home.0].reach != Reach::Revoked
+                });
+            }
+
             match &command.invocation.verb {
                 // Like Compose, `down` lets go of volumes without a name.
                 Verb::Down {
@@ -242,4 +254,9 @@ impl DataHistory {
 
 pub(super) fn is_anonymous(place: &Place) -> bool {
     matches!(place, Place::Volume(name) if !name.contains('_'))
+}
+
+/// Returns whether a container or a person has made up this content.
+pub(super) fn is_original(content: &str) -> bool {
+    content.starts_with("row") || content.starts_with("hotfix")
 }

@@ -120,9 +120,10 @@ impl ReleaseHistory {
     /// Returns whether a container has the image that the current release has for its service, or there
     /// is no such image. An interrupted command may have left another, to which nobody is committed.
     pub fn has_made(&self, container: &Container) -> bool {
-        let current = self
-            .current()
-            .filter(|current| !current.kept.contains(&container.service));
+        let current = self.current().filter(|current| {
+            !current.kept.contains(&container.service)
+                && !current.vague.contains(&container.service)
+        });
         let released = current.into_iter().flat_map(|current| &current.versions);
         let mut own = released
             .filter(|((_, service), _)| *service == container.service)
@@ -236,7 +237,9 @@ impl ReleaseHistory {
                 }
             }
             Err(CommandFailure::Undone { .. }) => {
-                self.is_settled = command.incident.is_none() && kept.is_empty();
+                self.is_settled = command.incident.is_none()
+                    && kept.is_empty()
+                    && (self.is_settled || command.without_current.is_empty());
                 self.retreat = None;
             }
             Err(CommandFailure::Unchanged(_)) if command.incident.is_none() => {}

@@ -10,7 +10,7 @@ use super::data::{DataGuard, Direction};
 use super::holdings::{Hindsight, holdings};
 use super::images::{Supplies, group_of};
 use super::output::Plan;
-use super::rollout::{Rollout, record_servers};
+use super::rollout::{Rollout, gets_release, record_servers};
 use crate::Services;
 use crate::goal::Destination;
 use crate::ledger::{FORMER, Release, ReleaseNumber, ServerRecord};
@@ -101,15 +101,14 @@ fn plan(
         .protect(shares)?,
     );
 
-    // A server that was behind returns to what it ran, which says nothing about the release.
-    let behind: Vec<_> = release
-        .servers
-        .iter()
-        .filter(|(_, record)| record.is_behind)
-        .map(|(machine, record)| (machine.clone(), record.clone()))
-        .collect();
+    let mut unchanged = release.servers.clone();
+    unchanged.retain(|machine, _| {
+        context
+            .server(machine)
+            .is_none_or(|server| !gets_release(server, release, direction))
+    });
     record_servers(context, release, shares);
-    release.servers.extend(behind);
+    release.servers.extend(unchanged);
 
     if !kept.is_empty() {
         shares.iter_mut().for_each(|share| share.digest.clear());

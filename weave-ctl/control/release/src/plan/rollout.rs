@@ -420,6 +420,13 @@ fn summarize(own: &ServerChanges<'_>, levels: &[Level<'_>]) -> ServerSummary {
     }
 }
 
+/// Returns whether a server's share counts as that of the release. After a failure, a server that has
+/// missed or lost the release returns to what it ran, which says nothing about the release.
+pub(super) fn gets_release(server: &Server<'_>, release: &Release, direction: Direction) -> bool {
+    direction != Direction::Undo
+        || (!release.is_behind_on(&server.machine) && server.share_of(release).is_some())
+}
+
 /// Notes in a release what each server that takes part has of it.
 pub(super) fn record_servers(context: &Context<'_>, release: &mut Release, shares: &mut [Share]) {
     for (server, share) in context.servers.iter().zip(shares) {

@@ -5,7 +5,7 @@ use super::context::Context;
 use super::data::Direction;
 use super::holdings::{self, Hindsight};
 use super::output::Plan;
-use super::rollout::{Changes, Rollout};
+use super::rollout::{Changes, Rollout, gets_release};
 use crate::data::DataRecord;
 use crate::goal::Destination;
 use crate::health::is_steady;
@@ -92,7 +92,7 @@ impl Rollout<'_> {
                 share: share.clone(),
                 services: changing.map(|(name, _)| (*name).clone()).collect(),
             }));
-            if !release.is_behind_on(&server.machine) {
+            if gets_release(server, release, self.direction) {
                 saving.push(action(Step::SaveShare {
                     number: release.number,
                     share: share.clone(),
