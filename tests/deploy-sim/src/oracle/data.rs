@@ -164,6 +164,14 @@ impl DataHistory {
             );
         }
 
+        let filled = lineage.homes.iter().filter(|home| {
+            Some(*home) != store.as_ref()
+                && command.is_some_and(|command| {
+                    command.incident.is_some() && command.unused.contains(home)
+                })
+        });
+        lineage.waived.extend(filled.cloned());
+
         let lineage = lineage.clone();
         if store
             .as_ref()
@@ -231,7 +239,8 @@ impl DataHistory {
         let Some(store) = store_of(server, container) else {
             return Ok(());
         };
-        let has_data = self.has_data(world, &store);
+        let has_data = self.has_data(world, &store)
+            && command.is_none_or(|command| !command.unused.contains(&store));
         let openings = self.openings(store.clone(), service);
 
         let newer = openings.well.iter().find(|newer| {

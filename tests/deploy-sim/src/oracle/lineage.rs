@@ -88,6 +88,18 @@ impl DataHistory {
         }
     }
 
+    pub fn unused_directories(&self, world: &World) -> BTreeSet<Store> {
+        let stores = self
+            .stores
+            .keys()
+            .filter(|store| matches!(store.1, Place::Directory(_)));
+
+        stores
+            .filter(|store| !self.has_data(world, store))
+            .cloned()
+            .collect()
+    }
+
     pub fn openings(&mut self, store: Store, service: &str) -> &mut Openings {
         self.stores.entry(store).or_insert_with(|| Openings {
             service: service.to_owned(),

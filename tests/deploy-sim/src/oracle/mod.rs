@@ -116,6 +116,8 @@ struct Command {
     found: BTreeSet<String>,
     /// The servers that lacked their share of the current release when it began.
     without_current: BTreeSet<usize>,
+    /// The directories that had no data when it began. It can't know what is written there after its look.
+    unused: BTreeSet<Store>,
     /// The containers that its latest surveys have shown.
     surveyed: BTreeMap<usize, BTreeSet<String>>,
 }
@@ -203,6 +205,7 @@ impl Oracle {
                     })
                 })
                 .collect(),
+            unused: self.data.unused_directories(world),
             surveyed: BTreeMap::new(),
         };
         self.releases.note_former(world, &command);
