@@ -219,6 +219,8 @@ impl DataHistory {
         homes.retain(|home| home.0 != server || !is_anonymous(&home.1));
 
         match store {
+            // A container that never works doesn't take up data that its service has given up.
+            Some(_) if container.config.flaw.is_some() => {}
             Some(store) => {
                 homes.insert(store);
             }

@@ -117,7 +117,12 @@ impl DataHistory {
     pub fn witness(&mut self, server: usize, container: &Container, commands: Commands) {
         if let Some(store) = store_of(server, container) {
             let witnesses = &mut self.openings(store, &container.service).witnesses;
-            *witnesses.entry(container.image.clone()).or_default() |= commands;
+            let witnesses = witnesses.entry(container.image.clone()).or_default();
+
+            // A container that never works says nothing about where its service's data is.
+            if container.config.flaw.is_none() {
+                *witnesses |= commands;
+            }
         }
     }
 

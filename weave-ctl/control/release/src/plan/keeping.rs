@@ -97,8 +97,15 @@ impl DataGuard<'_> {
             .containers_of(name)
             .filter(|container| has_run_well(server, container, Hindsight::Unwatched))
             .filter_map(|container| server.version_of(container));
-        let releases = self.context.history.releases.iter().rev();
-        let released = releases.filter_map(|release| server.share_of(release)?.services.get(name));
+        // A service that has moved has its released versions on its old server.
+        let holders = std::iter::once(server).chain(&self.context.servers);
+        let released = holders.flat_map(|holder| {
+            let releases = self.context.history.releases.iter().rev();
+            releases.filter_map(move |release| holder.share_of(release)?.services.get(name))
+        });
+        let released =
+            released.filter(|version| version.trees().all(|tree| server.listing(tree).is_some()));
+
         let candidates = wanted
             .into_iter()
             .chain(proven)

@@ -9,7 +9,7 @@ use crate::goal::Sources;
 use crate::manifest::Found;
 use crate::origin::Origin;
 use crate::refusal::Refusal;
-use crate::share::{MountedTree, Share};
+use crate::share::{MountedTree, ServiceShare, Share};
 use crate::tree::{Access, Tree, is_same_in_any_clone, resolve, spelled};
 
 pub(super) fn presence(server: &Server<'_>, root: &Path) -> Presence {
@@ -38,35 +38,36 @@ pub(super) fn settle_mounts(
     server: &Server<'_>,
     share: &mut Share,
 ) -> Result<(), Refusal> {
-    let mut settled = BTreeMap::new();
+    let running: BTreeMap<String, &ServiceShare> = share
+        .managed()
+        .filter_map(|(name, _)| Some((name.clone(), server.running_version(name)?)))
+        .collect();
+    let released = context
+        .current_share(server)
+        .into_iter()
+        .flat_map(|share| share.services.values());
 
-    for (root, mount) in mounts(share) {
-        let running = share
-            .managed()
-            .filter_map(|(name, _)| server.running_version(name));
-        let released = context
-            .current_share(server)
-            .into_iter()
-            .flat_map(|share| share.services.values());
-        let earlier: Vec<&MountedTree> = running
-            .chain(released)
-            .filter_map(|service| service.files.get(root))
-            .collect();
-
-        check_complete(server, root, mount, &earlier)?;
-        settled.insert(
-            root.clone(),
-            settle(context, sources, server, (root, mount), &earlier),
-        );
-    }
-
-    for (_, service) in share
+    for (name, service) in share
         .services
         .iter_mut()
         .filter(|(name, _)| !share.left_alone.contains(*name))
     {
+        // The service's own version comes first, so that an equivalent tree keeps its containers.
+        let versions = running
+            .get(name)
+            .into_iter()
+            .chain(running.values())
+            .copied()
+            .chain(released.clone());
+
         for (root, mount) in &mut service.files {
-            mount.clone_from(&settled[root]);
+            let earlier: Vec<&MountedTree> = versions
+                .clone()
+                .filter_map(|version| version.files.get(root))
+                .collect();
+
+            check_complete(server, root, mount, &earlier)?;
+            *mount = settle(context, sources, server, (root, mount), &earlier);
         }
     }
     Ok(())

@@ -1,5 +1,7 @@
 //! Adds to a rollout what makes it safe to interrupt: its records, and its way back.
 
+use std::path::PathBuf;
+
 use super::changes::ServiceChange;
 use super::context::Context;
 use super::data::Direction;
@@ -82,7 +84,15 @@ impl Rollout<'_> {
         let (mut staging, mut saving) = (self.preparation.clone(), Wave::new());
 
         for ((server, share), changes) in context.servers.iter().zip(shares).zip(changes) {
-            let changing = changes.iter().filter(|(_, own)| own.change != Change::Keep);
+            // Files may be written for a service whose containers stay.
+            let is_written = |root: &PathBuf| {
+                plan.waves.iter().flatten().any(|action| {
+    action.server == server.index && matches!(&action.step, Step::WriteFiles(update) if update.root == *root && update.has_new_content())
+})
+            };
+            let changing = changes.iter().filter(|(_, own)| {
+                own.change != Change::Keep || own.service.files.keys().any(is_written)
+            });
             let action = |step| Action::new(server.index, step, Reason::Bookkeeping);
 
             if self.direction != Direction::Forward {
