@@ -10,6 +10,7 @@ mod judge;
 mod model;
 mod recovery;
 mod releases;
+mod simulated;
 mod stability;
 
 use weave_tests::deploy::Workstation;

@@ -334,6 +334,8 @@ fn run(name: &str, seeds: Range<u64>, steps: usize) {
     Plan::mesh(3).test(name, |lab| {
         let (workstation, _engines) = Workstation::with_servers(lab)?;
         fs::write(workstation.directory().join("look"), LOOK)?;
+        // The judge has one engine, on which a name means one image.
+        workstation.run("h1 'docker save box' | h2 'docker load'")?;
 
         seeds
             .clone()

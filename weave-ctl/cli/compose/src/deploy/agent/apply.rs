@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use weave_release::image::keep_tag;
 use weave_release::share::Share;
 use weave_release::step::Step;
 use weave_release::tree::spelled;
@@ -41,7 +42,8 @@ pub(super) async fn apply(agent: &Agent<'_>, step: Step) -> Outcome {
             networks::create(agent, &networks, allowed).await
         }
         Step::Install(share) => {
-            let references = images::references(agent, &share, true).await?;
+            images::keep_all(agent, std::slice::from_ref(&share)).await?;
+            let references = images::references(agent, &share).await?;
             store.write_model(&render(agent, &share, &references, &BTreeMap::new()).await?)?;
             store.write_share(INSTALLED, &share)
         }
@@ -152,11 +154,16 @@ async fn prepare_run(
         copies.insert(root.clone(), copy);
     }
 
-    // The command runs without the lock, so its images go by IDs, which no deployment can move.
+    // The command runs without the lock, so its images go by tags that no deployment moves.
     let references = share
         .services
         .iter()
-        .map(|(name, service)| (name.clone(), service.image.id.clone()))
+        .map(|(name, service)| {
+            (
+                name.clone(),
+                keep_tag(agent.project, &service.image.identity),
+            )
+        })
         .collect();
     store.write_share(name, share)?;
     images::keep_all(agent, std::slice::from_ref(share)).await?;

@@ -74,12 +74,11 @@ pub(super) async fn keep_all(agent: &Agent<'_>, shares: &[Share]) -> Outcome {
 }
 
 /// Returns the reference by which Compose finds each service's image: its name if that means the
-/// image, and otherwise its ID. With `takes_names`, a name that is free, or that the project
-/// builds, is made to mean it. Any other name may be another project's, and stays as it is.
+/// image, and otherwise its own tag. A name that is free, or that the project builds, is made to mean
+/// it. Any other name may be another project's, and stays as it is.
 pub(super) async fn references(
     agent: &Agent<'_>,
     share: &Share,
-    takes_names: bool,
 ) -> Result<BTreeMap<String, String>, Failure> {
     let mut meanings = BTreeMap::<&String, Option<String>>::new();
     let mut references = BTreeMap::new();
@@ -89,8 +88,7 @@ pub(super) async fn references(
 
         if !meanings.contains_key(name) {
             let mut meaning = engine::image(name).await?.map(|image| image.id);
-            let may_take = takes_names
-                && !share.left_alone.contains(service)
+            let may_take = !share.left_alone.contains(service)
                 && !name.contains('@')
                 && (meaning.is_none() || image.is_built);
 
@@ -111,7 +109,7 @@ pub(super) async fn references(
             if is_meant {
                 name.clone()
             } else {
-                image.id.clone()
+                keep_tag(agent.project, &image.identity)
             },
         );
     }
