@@ -76,7 +76,8 @@ impl Oracle {
                     .members
                     .iter()
                     .all(|server| release.servers.contains(server) && !self.gaps.contains(server))
-                && command.kept.is_empty()
+                // A service that stays with data that it has moved to may have no other version there.
+&& self.data.lineages.values().all(|lineage| lineage.waived.is_empty()) && command.kept.is_empty()
                 && release
                     .versions
                     .values()

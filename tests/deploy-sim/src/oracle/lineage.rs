@@ -234,6 +234,13 @@ impl DataHistory {
                 });
             }
 
+            // A volume without a name is given up with its container.
+            if command.allows(service, |consent| &consent.new_volumes) {
+                homes.retain(|home| {
+                    is_mounted(home) || !is_anonymous(&home.1) || !command.members.contains(&home.0)
+                });
+            }
+
             match &command.invocation.verb {
                 // Like Compose, `down` lets go of volumes without a name.
                 Verb::Down {

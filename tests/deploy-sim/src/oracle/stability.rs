@@ -217,8 +217,15 @@ fn has_share(world: &World, server: usize, container: &Container) -> bool {
             let has_inputs = container.image.build.is_none()
                 || image.is_some_and(|image| image.inputs.is_some());
 
+            // A version from before a takeover knows nothing of the files.
+            let files = share
+                .services
+                .get(&container.service)
+                .map(|own| own.files.len());
+
             *number != FORMER
                 && has_inputs
+                && files == Some(container.config.mounts().count())
                 && share.revision(&container.service) == container.revision
         })
 }

@@ -78,7 +78,9 @@ impl FileUpdates<'_> {
             let running = server
                 .running_version(name)
                 .and_then(|version| version.files.get(root));
-            running.is_some_and(|running| running.tree == mount.tree)
+            running.is_some_and(|running| {
+                (&running.tree, &running.untracked) == (&mount.tree, &mount.untracked)
+            })
         };
 
         server.installed.get(root) == Some(&mount.tree)
