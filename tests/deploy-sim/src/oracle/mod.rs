@@ -239,8 +239,10 @@ impl Oracle {
             self.data.end(world, &command, outcome);
 
             let is_complete = command.members.len() == world.servers.len() && !command.is_untidy;
-            self.has_pulled &=
-                !(outcome.is_ok() && invocation.verb == Verb::Up(None) && is_complete);
+            self.has_pulled &= !(outcome.is_ok()
+                && invocation.verb == Verb::Up(None)
+                && is_complete
+                && invocation.consent.keep.is_empty());
             self.has_pulled |= invocation.verb == Verb::Pull;
 
             if command.has_forgotten && !(outcome.is_ok() && is_complete) {
