@@ -119,7 +119,7 @@ impl Simulation {
             .iter()
             .map(|index| self.snapshot(*index, invocation.directory))
             .collect();
-        let history = Ledger::merge(snapshots.iter().map(|snapshot| &snapshot.survey.ledger));
+        let history = Snapshot::history(&snapshots);
         let (request, goal) = (self.request(invocation), self.goal(invocation, &history));
 
         let listings = match &goal {

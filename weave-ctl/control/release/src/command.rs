@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use crate::Services;
 use crate::goal::{Destination, Goal, Request};
 use crate::image::Image;
-use crate::ledger::{Ending, Ledger, ReleaseNumber};
+use crate::ledger::{Ending, ReleaseNumber};
 use crate::model::FailureAction;
 use crate::plan::{Halt, Plan, plan};
 use crate::refusal::Refusal;
@@ -139,11 +139,7 @@ impl Faults {
 impl<S: Servers> Command<'_, S> {
     /// Plans, and answers the planner's questions until it has no more.
     async fn plan(&mut self, goal: &Goal) -> Result<Plan, CommandFailure> {
-        let history = Ledger::merge(
-            self.snapshots
-                .iter()
-                .map(|snapshot| &snapshot.survey.ledger),
-        );
+        let history = Snapshot::history(&self.snapshots);
 
         loop {
             let queries = match plan(self.request, goal, &history, self.snapshots) {

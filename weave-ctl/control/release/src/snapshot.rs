@@ -27,6 +27,14 @@ pub struct Snapshot {
     pub made: BTreeMap<String, Option<Image>>,
 }
 
+impl Snapshot {
+    /// Returns the history that the ledgers of several servers tell.
+    #[must_use]
+    pub fn history(all: &[Self]) -> Ledger {
+        Ledger::merge(all.iter().map(|snapshot| &snapshot.survey.ledger))
+    }
+}
+
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Survey {
     pub machine: MachineId,

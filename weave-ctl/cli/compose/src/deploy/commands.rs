@@ -7,8 +7,9 @@ use std::collections::BTreeSet;
 use weave_client::output::{note, out};
 use weave_release::command::{carry_out, preview};
 use weave_release::goal::{Consent, Goal, Removal, Request};
-use weave_release::ledger::{Ledger, ReleaseNumber};
+use weave_release::ledger::{Ledger, Release, ReleaseNumber};
 use weave_release::plan::Plan;
+use weave_release::snapshot::Snapshot;
 
 use super::arguments::Arguments;
 use super::fleet::Reached;
@@ -232,12 +233,7 @@ async fn reach(
     };
     let reached = lock(&target.hosts(&outline.hosts)?).await?;
 
-    let history = Ledger::merge(
-        reached
-            .snapshots
-            .iter()
-            .map(|snapshot| &snapshot.survey.ledger),
-    );
+    let history = Snapshot::history(&reached.snapshots);
     let is_reached = |host: &String| {
         let mut records = history
             .releases
@@ -307,18 +303,13 @@ pub(super) async fn execute(
 
 /// Says what the servers run now.
 fn confirm(subject: &str, plan: &Plan, request: &Request, reached: &Reached) {
-    let history = Ledger::merge(
-        reached
-            .snapshots
-            .iter()
-            .map(|snapshot| &snapshot.survey.ledger),
-    );
+    let history = Snapshot::history(&reached.snapshots);
     let release = plan
         .destination
         .as_ref()
         .map(|destination| &destination.release)
         .or(history.current());
-    let name = weave_release::ledger::Release::name(release.map_or(0, |release| release.number));
+    let name = Release::name(release.map_or(0, |release| release.number));
 
     let servers = if request.without.is_empty() {
         "All servers".to_owned()

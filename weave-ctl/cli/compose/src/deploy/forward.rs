@@ -13,8 +13,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use weave_client::output::{plain, try_out};
 use weave_release::goal::Consent;
-use weave_release::ledger::Ledger;
 use weave_release::plan::check_project;
+use weave_release::snapshot::Snapshot;
 
 use super::arguments::Arguments;
 use super::connection::{TerminalUse, agent_command, cannot_start, explain_end, is_ssh_failure};
@@ -98,12 +98,7 @@ pub(super) async fn look(
         &outline.hosts,
         &Consent::default(),
     )?;
-    let history = Ledger::merge(
-        reached
-            .snapshots
-            .iter()
-            .map(|snapshot| &snapshot.survey.ledger),
-    );
+    let history = Snapshot::history(&reached.snapshots);
     check_project(&request, &history, &reached.snapshots).map_err(Failure::error)?;
     Ok(reached)
 }

@@ -39,12 +39,7 @@ pub async fn ps(target: &Target, given: &[String]) -> Outcome {
 
     let outline = Outline::read(&target.project).await?;
     let reached = look(target, &outline, &arguments, true).await?;
-    let history = Ledger::merge(
-        reached
-            .snapshots
-            .iter()
-            .map(|snapshot| &snapshot.survey.ledger),
-    );
+    let history = Snapshot::history(&reached.snapshots);
 
     let mut rows: Vec<Row> = reached
         .snapshots
@@ -251,12 +246,7 @@ fn date(seconds: i64) -> String {
 pub async fn releases(target: &Target) -> Outcome {
     let outline = Outline::read(&target.project).await?;
     let reached = look(target, &outline, &Arguments::default(), true).await?;
-    let history = Ledger::merge(
-        reached
-            .snapshots
-            .iter()
-            .map(|snapshot| &snapshot.survey.ledger),
-    );
+    let history = Snapshot::history(&reached.snapshots);
 
     let mut marked = std::collections::BTreeSet::new();
     let rows = history.log.iter().rev().map(|entry| {

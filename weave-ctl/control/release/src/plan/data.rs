@@ -187,8 +187,6 @@ impl DataGuard<'_> {
                 }
             }
 
-            losses.extend(self.unproven_move(start));
-
             for place in start
                 .mounts
                 .local
@@ -260,23 +258,6 @@ impl DataGuard<'_> {
             Presence::Data => Some(LossKind::Elsewhere(record.host.clone())),
             Presence::Missing | Presence::Unused => None,
         }
-    }
-
-    /// An interrupted move counts as done if its container may have run. Without that container, either
-    /// copy of the data may be the newer one, so the user has to choose again.
-    fn unproven_move(&self, start: &Start<'_>) -> Option<Loss> {
-        let mut left = self.context.history.data.iter().filter(|old| {
-            old.service == *start.name && !self.holdings.iter().any(|record| record.is_about(old))
-        });
-        let has_container = start.server.containers_of(start.name).next().is_some();
-
-        let old = left.find(|old| !has_container && self.presence(old) == Presence::Data)?;
-        let kind = if start.mounts.all.contains(&old.place) {
-            LossKind::Elsewhere(old.host.clone())
-        } else {
-            LossKind::Unmounted
-        };
-        Some(start.loss(&old.place, kind))
     }
 
     /// Judges a place that the service has never had on its server, and that no record has.

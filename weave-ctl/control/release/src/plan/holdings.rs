@@ -108,8 +108,12 @@ pub(super) fn holdings(
         .iter()
         .filter(|claim| is_counted(claim) && has_come_true(context, claim, hindsight))
     {
-        if !records.iter().any(|record| record.is_about(claim)) {
-            // The service has moved, so what it has left is out of date.
+        // Only a container proves a move. Without one, either copy may be the newer, so both stay on record.
+        let is_proven = context
+            .server(&claim.machine)
+            .is_some_and(|server| server.containers_of(&claim.service).next().is_some());
+
+        if is_proven && !records.iter().any(|record| record.is_about(claim)) {
             records.retain(|record| {
                 record.service != claim.service
                     || context.is_away(&record.machine)

@@ -16,7 +16,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use weave_release::goal::{Checkout, ImageSource, ProjectIdentity, PullPolicy, Sources};
-use weave_release::ledger::Ledger;
 use weave_release::share::{ServiceShare, Share};
 use weave_release::snapshot::Snapshot;
 use weave_release::tree::resolve;
@@ -343,7 +342,7 @@ impl Source {
         bundle: &Bundle,
         snapshots: &[Snapshot],
     ) -> Outcome {
-        let history = Ledger::merge(snapshots.iter().map(|snapshot| &snapshot.survey.ledger));
+        let history = Snapshot::history(snapshots);
         let is_deployed = snapshots.iter().all(|snapshot| {
             let deployed = history
                 .current()
