@@ -143,6 +143,7 @@ impl Container {
         let mut trees = self.snapshots.iter();
 
         container::Container {
+            override_files: Vec::new(),
             id: self.id.clone(),
             name: self.name.clone(),
             service: self.service.clone(),

@@ -248,7 +248,8 @@ impl Simulation {
         match edit {
             Edit::Environment => config.stamp += 1,
             Edit::Image | Edit::Build if service.build.is_some() => {
-                service.build = Some(self.project.commit);
+                // Nobody could tell an edit that goes back from one that goes on.
+                service.build = service.build.map(|last| self.project.commit.max(last + 1));
             }
             Edit::Image => {
                 let repository = config.image.split(':').next().unwrap_or_default();

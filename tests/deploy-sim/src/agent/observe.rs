@@ -1,6 +1,6 @@
 //! What an agent reports of its server.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use weave_release::data::{DataPlace, Presence};
@@ -37,6 +37,8 @@ impl Simulation {
             shares: shares
                 .map(|(number, share)| (*number, Share::clone(share)))
                 .collect(),
+            edited_snapshots: BTreeMap::new(),
+            is_disk_full: server.is_disk_full && !server.is_reserve_free,
             installed: records.installed.clone(),
             builds: records.builds.clone(),
         }

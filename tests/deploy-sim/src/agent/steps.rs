@@ -93,6 +93,7 @@ impl Session<'_> {
 
             Step::NameImage { .. }
             | Step::Acknowledge(_)
+            | Step::RestoreSnapshot(_)
             | Step::Rename { .. }
             | Step::PrepareRun { .. } => panic!("no modelled project needs {step:?}"),
         }

@@ -64,6 +64,8 @@ impl Oracle {
             Verb::Rollback(_) if forward.contains(&Trouble::Broken) => {
                 command.target.as_ref().map(|target| target.number)
             }
+            // Without its image, a release can't replace the broken version.
+            _ if back.contains(&Trouble::ImageMissing) => None,
             _ if back.contains(&Trouble::Broken) => command.way_back,
             _ => None,
         };
@@ -257,7 +259,7 @@ impl Oracle {
                 !matches!(command.invocation.verb, Verb::Up(_))
                     || service.is_some_and(|own| own.hosts.len() > 1)
             }
-            LossKind::Vanished => {
+            LossKind::Vanished | LossKind::Detached(_) => {
                 has_had
                     && server_called(&loss.host).is_some_and(|(_, server)| {
                         let mut own = server.containers_of(&loss.service);

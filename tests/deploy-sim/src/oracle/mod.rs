@@ -346,7 +346,13 @@ impl Oracle {
         command.has_begun_to_change |= matches!(step, Step::Install(_) | Step::Down { .. });
 
         let invocation = &command.invocation;
-        let may_write = !invocation.is_dry_run && invocation.directory == Directory::Own;
+        // Only the records tell whose project it is.
+        let has_lost_records = matches!(
+            command.incident,
+            Some(Incident::LoseLedger | Incident::LoseRecords | Incident::RestoreRecords)
+        );
+        let may_write =
+            !invocation.is_dry_run && (invocation.directory == Directory::Own || has_lost_records);
         let mut finding =
             Rule::OwnProjectOnly.demand(may_write, || format!("{invocation} has taken a step"));
 

@@ -224,13 +224,18 @@ impl ReleaseHistory {
 
         match outcome {
             _ if is_completed => {
+                // No record says what an interrupted takeover has left on a server that is left out.
+                let is_whole = target.number != FORMER || command.invocation.without.is_empty();
+
                 self.up_to_date.clone_from(&command.members);
                 self.stack.retain(|number| *number < target.number);
                 self.stack
                     .extend((target.number != FORMER).then_some(target.number));
                 self.stack.drain(..self.stack.len().saturating_sub(3));
-                (self.is_settled, self.retreat) =
-                    (outcome.is_ok() && command.incident.is_none(), None);
+                (self.is_settled, self.retreat) = (
+                    outcome.is_ok() && command.incident.is_none() && is_whole,
+                    None,
+                );
 
                 if let Verb::Up(selected) = verb {
                     self.add(world, project, command, selected.as_deref());

@@ -117,7 +117,7 @@ release 3; refused '--without h1' up
 weave up --without h1; said 'All servers but h1 run release 3'
 is "$(weave-ctl compose exec -T web sh -c 'echo $RELEASE' </dev/null)" 3
 is "$(weave-ctl compose run --without h1 --rm -T web sh -c 'echo $RELEASE' </dev/null)" 3
-fails weave ps; said "the server doesn't answer" shop-web-1-h2
+fails weave ps; said "the server can't be asked" shop-web-1-h2
 
 release 3 'h1: [], h2: [db, web]'; refused 'db has its data on h1' up --without h1 --new-volumes db
 release 4; weave up --without h1; weave rollback --without h1

@@ -40,7 +40,7 @@ is "$(of h2 web)" "$second"
         // A database that has started on a new image doesn't go back.
         r#"
 h2 'docker import -c "ENV VERSION=2" image.tar db2'
-DB=db2 release crash 'exit 3'; fails weave up; said 'db stops before it starts again' 'NOT downgraded: db'
+DB=db2 release crash 'exit 3'; fails weave up; said 'db stops before it starts again' 'NOT restored: db'
 serves two; is "$(within h2 db 'echo $VERSION')" 2
 
 rm page; refused '--downgrade db' rollback

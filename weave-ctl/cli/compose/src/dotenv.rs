@@ -1,4 +1,4 @@
-//! The line in the project's `.env` that makes Compose load weave's file.
+//! The line in the project's `.env` that makes Compose load weave's file, or refuse to run.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -7,11 +7,18 @@ use std::path::Path;
 
 use crate::read_project_file;
 
-/// Trailing comment that identifies the line that weave has added.
+/// Trailing comments that identify the line that weave has added.
 const MARKER: &str = " # Added by 'weave compose setup'.";
+const REFUSAL_MARKER: &str = " # Added by 'weave compose up'.";
+
+/// A setting that Compose checks before it does anything, with any options, and quotes if it is no
+/// number. Other programs that read the file pass it by.
+pub(crate) const REFUSAL_SETTING: &str = "COMPOSE_PARALLEL_LIMIT";
 
 fn is_ours(line: &str) -> bool {
-    line.trim_end().ends_with(MARKER)
+    [MARKER, REFUSAL_MARKER]
+        .iter()
+        .any(|marker| line.trim_end().ends_with(marker))
 }
 
 /// Returns the text of an env file without the line that weave has added.
@@ -59,19 +66,36 @@ pub(crate) fn set_files(
     origin: EnvFileOrigin,
     list: Option<&str>,
 ) -> io::Result<bool> {
+    set_line(
+        path,
+        origin,
+        list.map(|list| format!("COMPOSE_FILE=\"{list}\"{MARKER}\n")),
+    )
+}
+
+/// Makes each Compose command that reads the env file fail with this text. Returns whether the file has changed.
+pub(crate) fn set_refusal(path: &Path, text: &str) -> io::Result<bool> {
+    set_line(
+        path,
+        EnvFileOrigin::Project,
+        Some(format!("{REFUSAL_SETTING}=\"{text}\"{REFUSAL_MARKER}\n")),
+    )
+}
+
+fn set_line(path: &Path, origin: EnvFileOrigin, line: Option<String>) -> io::Result<bool> {
     let old = match read_project_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         result => Some(result?),
     };
 
     let mut new = without_our_line(old.as_deref().unwrap_or_default());
-    if let Some(list) = list {
+    if let Some(line) = line {
         // End the user's text with a newline. An existing empty file gets a blank line this way,
         // which stops it from being deleted later together with weave's line.
         if old.as_ref().is_some_and(|old| !old.ends_with('\n')) {
             new.push('\n');
         }
-        new += &format!("COMPOSE_FILE=\"{list}\"{MARKER}\n");
+        new += &line;
     }
 
     if new == old.unwrap_or_default() {

@@ -303,13 +303,6 @@ impl ComposeFiles {
         Ok(())
     }
 
-    /// Returns whether the main file lies in a directory, rather than above it.
-    pub fn is_in(&self, directory: &Path) -> bool {
-        self.sources
-            .first()
-            .is_some_and(|main| is_same(&main.with_file_name("."), directory))
-    }
-
     /// Returns whether running Compose without `-f` would select this project, or no project at
     /// all.
     pub fn is_default_project(&self, selection: &ProjectSelection) -> bool {
@@ -492,7 +485,7 @@ pub(crate) fn is_missing(file: &Path) -> bool {
 }
 
 /// Returns whether a file is an override file that weave has generated and nobody has edited.
-fn is_generated(file: &Path) -> bool {
+pub(crate) fn is_generated(file: &Path) -> bool {
     if !has_override_name(file) {
         return false;
     }

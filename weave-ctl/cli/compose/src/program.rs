@@ -10,6 +10,7 @@ use serde_json::{Map, Value, json};
 use tempfile::NamedTempFile;
 use tokio::process::Command;
 
+use crate::dotenv::REFUSAL_SETTING;
 use crate::files::LIST;
 use crate::project::{Project, unescape};
 use crate::{Failure, ProjectSelection, TIMEOUT, render};
@@ -95,6 +96,11 @@ impl Compose {
     pub fn bare_command(&self) -> Command {
         let mut command = Command::new(self.program);
         command.args(self.subcommand).envs(self.environment.clone());
+
+        // weave must still be able to read a project that it has closed to plain Compose.
+        if std::env::var_os(REFUSAL_SETTING).is_none() {
+            command.env(REFUSAL_SETTING, "-1");
+        }
         command
     }
 

@@ -134,10 +134,11 @@ pub(crate) fn read_record<T: DeserializeOwned>(
 /// Reads a file of weave's; `None` if it is missing.
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Failure> {
     read_json_if_present(path).map_err(|error| {
-        failure!(
-            "Cannot read {}: {error}.\nYou must be root or in the group {GROUP}. If the file is damaged, delete it.",
-            path.display()
-        )
+        let advice = match error.kind() {
+            ErrorKind::PermissionDenied => format!("You must be root or in the group {GROUP}."),
+            _ => "If the file is damaged, delete it.".to_owned(),
+        };
+        failure!("Cannot read {}: {error}.\n{advice}", path.display())
     })
 }
 

@@ -12,7 +12,7 @@ use crate::model::FailureAction;
 use crate::plan::{Halt, Plan, plan};
 use crate::refusal::Refusal;
 use crate::snapshot::{Findings, Query, Snapshot, Survey};
-use crate::step::{Action, Wave};
+use crate::step::{Action, Step, Wave};
 
 /// Images that a step has pulled or built, by name; `None` if the registry had none.
 pub type MadeImages = BTreeMap<String, Option<Image>>;
@@ -218,6 +218,11 @@ impl<S: Servers> Command<'_, S> {
         let faults = self.apply(&plan.preparation).await;
         if faults.ending.is_none() {
             return Ok(());
+        }
+
+        let mut actions = plan.preparation.iter().flatten();
+        if actions.any(|action| matches!(action.step, Step::Stop(_))) {
+            return Err(CommandFailure::Incomplete(faults.all));
         }
 
         // Whatever fails here only leaves files too many, or the record of an interrupted release.

@@ -37,6 +37,8 @@ pub struct Container {
     pub addresses: BTreeSet<String>,
     /// Ports of the host that it asks for.
     pub host_ports: Vec<RangeInclusive<u16>>,
+    /// The Compose files that were loaded after the main one, if no deployment has made it.
+    pub override_files: Vec<PathBuf>,
     /// Writable mounts.
     pub mounts: Vec<WritableMount>,
 }

@@ -66,6 +66,9 @@ pub struct DataRecord {
     /// Identities of the images that ran before it, the oldest first.
     #[serde(default)]
     pub superseded: Vec<String>,
+    /// Docker's name for an anonymous volume, which leads to the data if its container is removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<String>,
 }
 
 impl DataRecord {

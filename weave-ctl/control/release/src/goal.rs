@@ -130,6 +130,8 @@ pub struct Checkout {
     pub commit: Option<Commit>,
     /// Whether the deployed commit is an ancestor of that one; `None` if the clone is too shallow to tell.
     pub has_deployed_commit: Option<bool>,
+    /// The Compose files that are loaded, relative to the project's directory.
+    pub compose_files: BTreeSet<PathBuf>,
     /// Compose files that Git ignores, and that the user has not named.
     pub ignored_overrides: BTreeSet<PathBuf>,
     /// `None` if the sources are those of the current release.
@@ -147,6 +149,8 @@ pub struct Settings {
     pub present: BTreeSet<String>,
     /// Those that the project uses, and that are missing or empty.
     pub absent: BTreeSet<String>,
+    /// Those that are missing or empty too, but that only services use which are not being deployed.
+    pub unneeded: BTreeSet<String>,
     /// Variables of containers that a Compose file sets, rather than an env file.
     pub written: BTreeSet<String>,
 }

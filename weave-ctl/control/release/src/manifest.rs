@@ -55,6 +55,8 @@ pub struct Scan {
     pub found: BTreeMap<PathBuf, Found>,
     /// Files at any other path, up to [`MAX_OTHERS`].
     pub others: BTreeSet<PathBuf>,
+    /// Those of the paths in `found` that the user can neither create, replace nor delete.
+    pub unwritable: BTreeSet<PathBuf>,
     /// The part of the server's manifest that lies below the path.
     pub manifest: Manifest,
 }
@@ -78,6 +80,12 @@ impl FileChanges {
     #[must_use]
     pub fn replaces_root(&self) -> bool {
         self.writes.get(&self.root).is_some_and(is_new_content)
+    }
+
+    /// Returns whether it replaces what a container or a person wrote.
+    #[must_use]
+    pub fn overwrites(&self) -> bool {
+        self.writes.values().any(|(_, expected)| expected.is_none())
     }
 
     /// Returns whether anything but modes is written.
@@ -112,6 +120,6 @@ impl FileChanges {
     }
 }
 
-fn is_new_content((entry, found): &(TreeEntry, Option<Found>)) -> bool {
+pub(crate) fn is_new_content((entry, found): &(TreeEntry, Option<Found>)) -> bool {
     found.is_none() || entry.content_hash().map(Found::Content) != *found
 }

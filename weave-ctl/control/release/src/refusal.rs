@@ -81,6 +81,12 @@ pub enum Refusal {
     )]
     OwnSecret { host: String, path: PathBuf },
     #[error(
+        "{host} runs the project with {}, which this command doesn't load.\nCopy the file here and load it too. Or copy what you need \
+         into your files, and rename it on the server.",
+        quoted(&path.to_string_lossy())
+    )]
+    OwnOverride { host: String, path: PathBuf },
+    #[error(
         "{service}: 'failure_action' is {}, but must be rollback, pause or continue.",
         quoted(value)
     )]
@@ -115,6 +121,26 @@ pub enum Refusal {
         directory: PathBuf,
     },
     #[error(
+        "Somebody has edited {} on {host}, where {service} mounts it read-only. Bring what you need of that into your files, and \
+         repeat this command with:\n  --overwrite {service}",
+        list_paths(paths)
+    )]
+    EditedSnapshot {
+        host: String,
+        service: String,
+        paths: BTreeSet<PathBuf>,
+    },
+    #[error(
+        "The release has a file at {}, but on {host} that is a directory with files that no deployment has brought. Move it away there.",
+        quoted(&location.to_string_lossy())
+    )]
+    DirectoryInTheWay { host: String, location: PathBuf },
+    #[error(
+        "{host}: Your user there may not change {}. Deploy as root, or as the owner of its directory.",
+        quoted(&location.to_string_lossy())
+    )]
+    NotWritable { host: String, location: PathBuf },
+    #[error(
         "Git doesn't track {}, which would land beside what {service} has written on {host}.\nIf it is your own data, have Git \
          ignore it, or add '--keep {service}' to leave it here. If it belongs to the project, run 'git add', or mount it with ':ro'.",
         list_paths(paths)
@@ -137,7 +163,7 @@ pub enum Refusal {
     DataLoss(BTreeSet<Loss>),
     #[error(
         "{service} still runs on {from}, so the copy of {place} on {to} is out of date.\n\
-         Run 'weave compose stop {service}', copy the data again, and repeat this command."
+         Run 'weave compose stop {service}', empty that copy so that no old file remains, copy the data again, and repeat this command."
     )]
     OutdatedCopy {
         service: String,
@@ -218,6 +244,8 @@ pub struct Loss {
 pub enum LossKind {
     Unmounted,
     Vanished,
+    /// The container is gone, and with it the only link to the anonymous volume of this name.
+    Detached(String),
     /// The data is on this server.
     Elsewhere(String),
     /// The data was on a machine of this name that is no longer part of the project.
@@ -240,6 +268,10 @@ impl fmt::Display for Loss {
         match kind {
             LossKind::Unmounted => write!(formatter, "{start} it no longer mounts"),
             LossKind::Vanished => write!(formatter, "{start} is no longer there"),
+            LossKind::Detached(name) => write!(
+                formatter,
+                "{start} has lost its container. To use it, declare a volume with 'external: true' and 'name: {name}', and mount that"
+            ),
             LossKind::Elsewhere(other) => write!(formatter, "{start} is on {other}"),
             LossKind::OnFormer(other) => write!(formatter, "{start} was on the former {other}"),
             LossKind::LeftBehind => {
@@ -262,9 +294,14 @@ fn describe_losses(losses: &BTreeSet<Loss>) -> String {
         .all(|loss| matches!(loss.kind, LossKind::Split(_)))
     {
         "List it on one server, or mount what it only reads with ':ro'. If each server may have its own data,".to_owned()
+    } else if losses
+        .iter()
+        .all(|loss| matches!(loss.kind, LossKind::Detached(_) | LossKind::Vanished))
+    {
+        "To start without that data,".to_owned()
     } else {
         format!(
-            "To move data, run 'weave compose stop {}', and copy it. Then, or if none is needed,",
+            "To move data, run 'weave compose stop {}', and copy it to an empty place, so that it doesn't mix with an older copy.\nThen, or if none is needed,",
             join(&services, " ")
         )
     };

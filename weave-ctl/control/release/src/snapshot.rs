@@ -14,8 +14,8 @@ use crate::directories::Directories;
 use crate::image::Image;
 use crate::ledger::{Ledger, Release, ReleaseNumber};
 use crate::manifest::Scan;
-use crate::share::Share;
-use crate::tree::{ContentHash, Tree};
+use crate::share::{ServiceShare, Share};
+use crate::tree::{ContentHash, Tree, resolve};
 
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
@@ -44,6 +44,9 @@ pub struct Survey {
     pub directories: Directories,
     pub ledger: Ledger,
     pub shares: BTreeMap<ReleaseNumber, Share>,
+    /// The files, relative to their snapshots, that somebody has edited, added or deleted there.
+    pub edited_snapshots: BTreeMap<ContentHash, BTreeSet<PathBuf>>,
+    pub is_disk_full: bool,
     /// The tree that each path has last received, if containers may write there too.
     pub installed: BTreeMap<PathBuf, Option<ContentHash>>,
     /// ID of the image for each hash of a build's inputs.
@@ -86,6 +89,26 @@ impl Survey {
             .iter()
             .map(|container| container.service.clone())
             .collect()
+    }
+
+    /// Returns the edited snapshots that a service mounts, each with the edited paths relative to the
+    /// project's directory.
+    pub fn edits_of<'a>(
+        &'a self,
+        service: &'a ServiceShare,
+    ) -> impl Iterator<Item = (&'a ContentHash, PathBuf)> {
+        let snapshots = service.files.iter().filter(|(_, mount)| !mount.is_live);
+
+        snapshots
+            .filter_map(|(root, mount)| {
+                Some((
+                    root,
+                    self.edited_snapshots.get_key_value(mount.tree.as_ref()?)?,
+                ))
+            })
+            .flat_map(|(root, (tree, paths))| {
+                paths.iter().map(move |path| (tree, resolve(root, path)))
+            })
     }
 
     /// Returns the server's share of a release, if it has received and kept one.

@@ -87,6 +87,8 @@ pub enum Step {
     /// Makes a share the one that Compose works with.
     Install(Share),
     WriteFiles(FileChanges),
+    /// Undoes the edits in the snapshot of this tree.
+    RestoreSnapshot(ContentHash),
 
     Stop(Services),
     /// Starts services, with as many containers as the share has.
@@ -183,6 +185,10 @@ pub enum Reason {
     Dependency(String),
     /// An interrupted command has left it so.
     Interrupted,
+    /// It is a job of the release that is being undone.
+    Abandoned,
+    /// It may take the space that the reserve frees.
+    DiskFull,
     Unchanged,
     Moved,
     Removed,
@@ -210,7 +216,7 @@ impl fmt::Display for Reason {
             Self::TakenOver => "its container was not made by weave",
             Self::Unknown => "its container is of a release that the server doesn't have",
             Self::OtherImage => "its container runs another image than the release has",
-            Self::NetworkChanged => "one of its networks is new",
+            Self::NetworkChanged => "it lacks a network, or one is replaced",
             Self::FilesLost => "files that it mounts are gone",
             Self::Replicas { from, to } => {
                 return write!(formatter, "from {from} to {to} containers");
@@ -218,6 +224,8 @@ impl fmt::Display for Reason {
             Self::Stopped => "it doesn't run",
             Self::Dependency(name) => return write!(formatter, "{name} is replaced"),
             Self::Interrupted => "an earlier command was interrupted",
+            Self::Abandoned => "it still runs for the release that is undone",
+            Self::DiskFull => "the disk is full",
             Self::Unchanged => "it is unchanged",
             Self::Moved => "it runs on another server now",
             Self::Removed => "the release doesn't have it",
@@ -235,6 +243,7 @@ impl fmt::Display for Reason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Change {
     Remove,
+    Stop,
     Create,
     /// The containers are replaced.
     Update,

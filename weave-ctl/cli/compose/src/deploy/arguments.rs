@@ -1,5 +1,9 @@
 //! Reads the arguments of a command that is passed on to Compose. No I/O.
 
+use std::collections::BTreeSet;
+
+use weave_release::goal::Consent;
+
 use crate::Failure;
 
 /// Options of the forwarded commands whose value is the next argument.
@@ -41,9 +45,11 @@ pub(super) struct Arguments {
     /// Positions of the words that name services.
     pub service_positions: Vec<usize>,
     /// Values of `--without`.
-    pub without: Vec<String>,
+    pub without: BTreeSet<String>,
     /// Value of `--host`.
     pub host: Option<String>,
+    /// The flags of `run` that lift a refusal.
+    pub consent: Consent,
 }
 
 impl Arguments {
@@ -56,14 +62,16 @@ impl Arguments {
                 .split_once('=')
                 .map_or((word.as_str(), None), |(name, value)| (name, Some(value)));
 
-            if matches!(name, "--without" | "--host") {
-                let Some(value) = attached.or_else(|| given.next().map(String::as_str)) else {
-                    bail!("{name} needs the name of a server.");
-                };
-                match name {
-                    "--host" => parsed.host = Some(value.to_owned()),
-                    _ => parsed.without.extend(value.split(',').map(str::to_owned)),
-                }
+            let mut value = || {
+                let value = attached.or_else(|| given.next().map(String::as_str));
+                value.ok_or_else(|| failure!("{name} needs a value."))
+            };
+            if name == "--host" {
+                parsed.host = Some(value()?.to_owned());
+                continue;
+            }
+            if let Some(list) = parsed.list_for(command, name) {
+                list.extend(value()?.split(',').map(str::to_owned));
                 continue;
             }
 
@@ -81,6 +89,19 @@ impl Arguments {
         }
 
         Ok(parsed)
+    }
+
+    /// Returns the list that one of weave's own options adds to.
+    fn list_for(&mut self, command: &str, option: &str) -> Option<&mut BTreeSet<String>> {
+        match (command, option) {
+            (_, "--without") => Some(&mut self.without),
+            ("run", "--keep") => Some(&mut self.consent.keep),
+            ("run", "--downgrade") => Some(&mut self.consent.downgrade),
+            ("run", "--overwrite") => Some(&mut self.consent.overwrite),
+            ("run", "--new-volumes") => Some(&mut self.consent.new_volumes),
+            ("run", "--unset") => Some(&mut self.consent.unset),
+            _ => None,
+        }
     }
 
     pub fn services(&self) -> impl Iterator<Item = &String> + Clone {

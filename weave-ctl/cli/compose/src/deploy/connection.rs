@@ -77,7 +77,9 @@ pub(super) fn explain_end(host: &str, status: Option<i32>) -> Failure {
             "The connection has failed. Check that 'ssh {host}' works, or leave that server out with '--without {host}'."
         ),
         Some(NOT_FOUND) => failure!("weave is not installed there."),
-        Some(_) => failure!("weave has ended early. It must have the same version there as here."),
+        Some(_) => failure!(
+            "weave has ended early there. If that happens again, check that it has the same version there as here."
+        ),
     }
 }
 

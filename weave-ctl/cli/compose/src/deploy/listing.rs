@@ -9,6 +9,7 @@ use weave_release::ledger::{Ending, Ledger, LogEntry, Release, Verb};
 use weave_release::snapshot::Snapshot;
 use weave_release::status::deviations;
 use weave_release::step::Reason;
+use weave_release::tree::spelled;
 use weave_types::table;
 
 use super::arguments::Arguments;
@@ -16,6 +17,7 @@ use super::forward::{forward, look};
 use super::source::Outline;
 use super::target::Target;
 use crate::Outcome;
+use crate::project::quoted;
 
 /// Options of `ps` that leave the table as it is, because it always has all containers.
 const NEUTRAL_OPTIONS: [&str; 2] = ["-a", "--all"];
@@ -53,7 +55,12 @@ pub async fn ps(target: &Target, given: &[String]) -> Outcome {
         .filter(|(host, _)| reached.problems.contains_key(*host))
     {
         rows.extend(services.iter().map(|service| {
-            without_container(host, service, "unknown", "the server doesn't answer")
+            without_container(
+                host,
+                service,
+                "unknown",
+                "the server can't be asked; see below",
+            )
         }));
     }
     rows.retain(|[_, service, ..]| {
@@ -121,6 +128,14 @@ fn rows_of(snapshot: &Snapshot, history: &Ledger) -> Vec<Row> {
         .filter(|_| share.is_none())
         .map(|release| format!("the server is behind release {}", release.number));
 
+    // Halfway between two releases, "should run" would invite starting a service on data that it has left.
+    let describe = |reason: &Reason| match (&history.pending, reason) {
+        (Some(_), Reason::Stopped | Reason::Moved | Reason::Replicas { .. }) => {
+            "waits for 'up' or 'rollback'".to_owned()
+        }
+        _ => describe(reason),
+    };
+
     let mut rows = Vec::new();
     for container in &survey.containers {
         let deviation = found.iter().find(|found| {
@@ -133,6 +148,15 @@ fn rows_of(snapshot: &Snapshot, history: &Ledger) -> Vec<Row> {
         let problem = behind
             .clone()
             .or_else(|| deviation.map(|found| describe(&found.reason)))
+            .or_else(|| {
+                let (_, path) = survey
+                    .edits_of(share?.services.get(&container.service)?)
+                    .next()?;
+                Some(format!(
+                    "{} was edited on the server",
+                    quoted(&spelled(&path))
+                ))
+            })
             .or(is_ailing);
 
         let service = share

@@ -44,6 +44,7 @@ pub async fn run(target: &Target, arguments: &[String]) -> Outcome {
             target,
             &UpRequest {
                 services: stopped,
+                consent: arguments.consent.clone(),
                 ..UpRequest::default()
             },
         )
@@ -80,7 +81,7 @@ pub async fn run(target: &Target, arguments: &[String]) -> Outcome {
     // Running a command from an older commit replaces nothing.
     let consent = Consent {
         allows_behind: true,
-        ..Consent::default()
+        ..arguments.consent.clone()
     };
     let request = target.request(source.identity()?, &source.hosts, &consent)?;
     let prepared = format!("run-{}", Timestamp::now().as_nanosecond());

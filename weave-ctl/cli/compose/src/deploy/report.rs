@@ -80,6 +80,7 @@ fn describe(summary: &ServerSummary) -> String {
     for (change, names) in by_change {
         let verb = match change {
             Change::Remove => "remove",
+            Change::Stop => "stop",
             Change::Create => "create",
             Change::Update => "update",
             Change::Scale => "scale",
@@ -141,10 +142,9 @@ pub(super) fn explain(failure: CommandFailure, hosts: &[String]) -> Failure {
         CommandFailure::Unchanged(faults) => {
             unchanged(Failure::error(describe_faults(&faults, hosts)))
         }
-        CommandFailure::Incomplete(faults) => after(
-            &faults,
-            "The deployment is incomplete. Repeat this command to finish it.",
-        ),
+        CommandFailure::Incomplete(faults) => {
+            after(&faults, "The command is incomplete. Repeat it to finish.")
+        }
         CommandFailure::Stuck(faults) => after(
             &faults,
             "The deployment has failed. Its containers stay, so that you can examine them. Then deploy again, or run 'weave compose rollback'.",
@@ -161,8 +161,8 @@ pub(super) fn explain(failure: CommandFailure, hosts: &[String]) -> Failure {
             Release::name(number)
         ),
         CommandFailure::Undone { number, kept } => failure!(
-            "The deployment has failed, and {} is serving.\nNOT downgraded: {}. Each has already run on its data as the failed release has it, \
-             and stays so.",
+            "The deployment has failed, and {} is serving.\nNOT restored: {}. Each has already run on its data with the image and on the \
+             server that the failed release has, and stays so.",
             Release::name(number),
             join(&kept, ", ")
         ),

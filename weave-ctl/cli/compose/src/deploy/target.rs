@@ -18,10 +18,10 @@ pub struct Target {
 }
 
 impl Target {
-    pub(super) fn also_without(&self, hosts: &[String]) -> Self {
+    pub(super) fn also_without(&self, hosts: &BTreeSet<String>) -> Self {
         Self {
             project: self.project.clone(),
-            without: [&self.without, hosts].concat(),
+            without: self.without.iter().chain(hosts).cloned().collect(),
         }
     }
 

@@ -107,6 +107,7 @@ impl ServiceContainer {
             host_ports: bindings
                 .filter_map(|binding| port_range(&binding.host_port))
                 .collect(),
+            override_files: Vec::new(),
             mounts: details.mounts.iter().filter_map(writable).collect(),
         };
 

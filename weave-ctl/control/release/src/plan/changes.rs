@@ -31,6 +31,8 @@ pub(super) struct ServiceChange<'a> {
     pub is_serving: bool,
     /// Whether the service has a problem that the release is not to blame for.
     pub is_ailing: bool,
+    /// Whether an undo has to try without the service's image, which is gone.
+    pub lacks_image: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -162,6 +164,9 @@ impl<'a> Comparison<'a> {
                 .iter()
                 .map(|container| container.id.clone())
                 .collect(),
+            lacks_image: self.direction == Direction::Undo
+                && matches!(change, Change::Create | Change::Update)
+                && self.server.id_of(&service.named_image()).is_none(),
             is_serving: containers.iter().any(|container| is_steady(container)),
             service,
             change,
@@ -225,6 +230,7 @@ impl<'a> Comparison<'a> {
         if definition.deploy.update_config.order != UpdateOrder::StartFirst
             || !is_told_apart
             || self.number == FORMER
+            || self.direction.stops_first_on(self.server)
         {
             return false;
         }

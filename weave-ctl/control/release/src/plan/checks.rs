@@ -277,6 +277,27 @@ pub(super) fn own_files(
     Ok(own)
 }
 
+/// Fails if a server runs the project with a Compose file of its own, whose settings a takeover would drop.
+pub(super) fn no_override_is_dropped(server: &Server<'_>, checkout: &Checkout) -> Checked {
+    for path in server
+        .containers
+        .iter()
+        .flat_map(|container| &container.override_files)
+    {
+        let relative = path
+            .strip_prefix(&server.directories.project)
+            .unwrap_or(path);
+
+        if !checkout.compose_files.contains(relative) {
+            return Err(Refusal::OwnOverride {
+                host: server.host.to_owned(),
+                path: path.clone(),
+            });
+        }
+    }
+    Ok(())
+}
+
 /// Fails if a key under `deploy` has a value that weave doesn't know, and names those without effect.
 pub(super) fn deploy_keys_are_understood(context: &Context<'_>, shares: &[Share]) -> Checked {
     for (name, service) in shares.iter().flat_map(Share::managed) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::context::{Context, Server};
-use super::holdings::{Mounts, all_records, history_of};
+use super::holdings::{Mounts, all_records, history_of, presence_of};
 use crate::Services;
 use crate::data::{DataPlace, DataRecord, MachineId, Presence};
 use crate::image::repository_of;
@@ -20,6 +20,14 @@ pub(super) enum Direction {
     Back,
     /// A release has failed, and nobody can be asked. What can't go back safely stays.
     Undo,
+}
+
+impl Direction {
+    /// Returns whether the services that change must stop before anything is written. The release that
+    /// is being left may be filling the disk, and would take the reserve as well.
+    pub fn stops_first_on(self, server: &Server<'_>) -> bool {
+        self != Self::Forward && server.is_disk_full
+    }
 }
 
 /// The data of a project, and the release that is about to run on it.
@@ -121,13 +129,8 @@ impl DataGuard<'_> {
         }
     }
 
-    /// A server that is gone cannot say whether it had anything.
     pub fn presence(&self, record: &DataRecord) -> Presence {
-        self.context
-            .server(&record.machine)
-            .map_or(Presence::Data, |server| {
-                server.presence(&record.service, &record.place)
-            })
+        presence_of(self.context, record)
     }
 
     /// Refuses the moves that no flag makes safe.
@@ -244,7 +247,21 @@ impl DataGuard<'_> {
         let is_mounted = may_be_implied || start.mounts.all.contains(place);
         let is_local = may_be_implied || start.mounts.local.contains(place);
 
-        match self.presence(record) {
+        let presence = self.presence(record);
+        if let Some(name) = record
+            .volume
+            .as_ref()
+            .filter(|_| is_here && presence == Presence::Data)
+        {
+            if start.mounts.all.contains(&DataPlace::Volume(name.clone())) {
+                return None;
+            }
+            if start.presence(place) == Presence::Missing {
+                return Some(LossKind::Detached(name.clone()));
+            }
+        }
+
+        match presence {
             Presence::Data if !is_mounted => Some(LossKind::Unmounted),
             _ if !is_local => None,
             Presence::Missing if is_here => Some(LossKind::Vanished),

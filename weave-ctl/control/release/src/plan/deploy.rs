@@ -98,6 +98,8 @@ pub(super) fn settled_shares(
 
     let mut acknowledgements = Wave::new();
     for (server, share) in context.servers.iter().zip(&mut shares) {
+        checks::no_override_is_dropped(server, &sources.checkout)?;
+
         let own = checks::own_files(server, &sources.checkout)?;
         acknowledgements.extend(
             (!own.is_empty())
@@ -264,7 +266,7 @@ fn describe(context: &Context<'_>, sources: &Sources, release: &mut Release, sha
         record.is_behind |= repeated.is_none() || history.pending.is_some() || history.is_down;
     }
     if let Some(settings) = &checkout.settings {
-        release.settings.clone_from(&settings.present);
+        release.settings = &(&release.settings & &settings.unneeded) | &settings.present;
     }
     if checkout.settings.is_some() || repeated.is_none() {
         (release.origin, release.has_own_name) =

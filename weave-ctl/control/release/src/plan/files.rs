@@ -11,7 +11,7 @@ use super::mounts::{mounts, presence, rooted};
 use crate::Services;
 use crate::data::Presence;
 
-use crate::manifest::{self, FileChanges, Found, MAX_OTHERS, ManagedFile, Scan};
+use crate::manifest::{self, FileChanges, Found, MAX_OTHERS, ManagedFile, Scan, is_new_content};
 
 use crate::refusal::Refusal;
 use crate::share::{MountedTree, Share};
@@ -174,6 +174,16 @@ impl FileUpdates<'_> {
                 paths: merged.intruders,
             });
         }
+        if !self.always_keeps {
+            self.check_possible(&merged.changes, scan)?;
+        }
+
+        if !merged.withheld.is_empty() {
+            self.context.note(format!(
+                "NOTE: {host} doesn't get {}: Git doesn't track it, and it would land beside data.",
+                list_paths(&merged.withheld)
+            ));
+        }
         if !merged.kept.is_empty() {
             self.context.note(format!(
                 "NOTE: {host} keeps its own version of {}.",
@@ -181,6 +191,39 @@ impl FileUpdates<'_> {
             ));
         }
         Ok(Some(merged.changes))
+    }
+
+    /// Fails if some changes would come to a halt halfway.
+    fn check_possible(&self, changes: &FileChanges, scan: &Scan) -> Result<(), Refusal> {
+        let host = self.server.host.to_owned();
+        let locate = |path| self.server.directories.live(path);
+
+        let written = changes
+            .writes
+            .iter()
+            .filter(|(_, write)| is_new_content(write))
+            .map(|(path, _)| path);
+        if let Some(path) = written
+            .chain(changes.deletions.keys())
+            .find(|path| scan.unwritable.contains(*path))
+        {
+            return Err(Refusal::NotWritable {
+                host,
+                location: locate(path),
+            });
+        }
+
+        let mut overwritten = changes
+            .writes
+            .iter()
+            .filter(|(_, (_, expected))| expected.is_none());
+        match overwritten.find(|(path, _)| scan.found.get(*path) == Some(&Found::Directory)) {
+            Some((path, _)) => Err(Refusal::DirectoryInTheWay {
+                host,
+                location: locate(path),
+            }),
+            None => Ok(()),
+        }
     }
 }
 
@@ -202,6 +245,8 @@ struct Merged {
     conflicts: BTreeSet<PathBuf>,
     /// Untracked files that would land beside data.
     intruders: BTreeSet<PathBuf>,
+    /// Those of them that may stay on the deploying machine.
+    withheld: BTreeSet<PathBuf>,
     kept: BTreeSet<PathBuf>,
 }
 
@@ -377,7 +422,7 @@ impl Merge<'_> {
             let list = if self.resolution == Resolution::Refuse && !is_delivered {
                 &mut merged.intruders
             } else {
-                &mut merged.kept
+                &mut merged.withheld
             };
             list.insert(path.clone());
         } else {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use weave_types::paths::is_part_of_host;
 
 use super::context::{Context, Server};
-use crate::container::{Container, ContainerState};
+use crate::container::{Container, ContainerState, WritableMount};
 use crate::data::{DataPlace, DataRecord, Presence};
 use crate::health::{Lifetime, is_steady};
 use crate::model::MountKind;
@@ -108,21 +108,16 @@ pub(super) fn holdings(
         .iter()
         .filter(|claim| is_counted(claim) && has_come_true(context, claim, hindsight))
     {
-        // Only a container proves a move. Without one, either copy may be the newer, so both stay on record.
-        let is_proven = context
-            .server(&claim.machine)
-            .is_some_and(|server| server.containers_of(&claim.service).next().is_some());
+        let is_known = records.iter().any(|record| record.is_about(claim));
+        records.retain(|record| !is_superseded(context, record, claim, is_known));
 
-        if is_proven && !records.iter().any(|record| record.is_about(claim)) {
-            records.retain(|record| {
-                record.service != claim.service
-                    || context.is_away(&record.machine)
-                    || claims.iter().any(|claim| claim.is_about(record))
-            });
-        }
-
-        records.retain(|record| !record.is_about(claim));
-        records.push(claim.clone());
+        let earlier = records
+            .extract_if(.., |record| record.is_about(claim))
+            .last();
+        records.push(DataRecord {
+            volume: earlier.and_then(|record| record.volume),
+            ..claim.clone()
+        });
     }
 
     let on_record = records.clone();
@@ -136,6 +131,10 @@ pub(super) fn holdings(
         }
     }
 
+    for record in &mut records {
+        record.volume = unnamed_volume(context, record).or(record.volume.take());
+    }
+
     records.sort_by(|one, other| {
         (&one.service, &one.place, &one.machine).cmp(&(
             &other.service,
@@ -144,6 +143,72 @@ pub(super) fn holdings(
         ))
     });
     records
+}
+
+/// Returns whether a service has left some data, now that a claim has come true. `is_known` says whether
+/// the claim's own place was on record.
+fn is_superseded(
+    context: &Context<'_>,
+    record: &DataRecord,
+    claim: &DataRecord,
+    is_known: bool,
+) -> bool {
+    let history = context.history;
+    let is_released_on = |record: &DataRecord| {
+        let server = history
+            .current()
+            .and_then(|release| release.servers.get(&record.machine));
+        server.is_some_and(|server| server.services.contains(&record.service))
+    };
+    let is_replica = is_known && is_released_on(claim) && is_released_on(record);
+
+    if record.service != claim.service
+        || is_replica
+        || context.is_away(&record.machine)
+        || history.claims.iter().any(|claim| claim.is_about(record))
+    {
+        return false;
+    }
+
+    // Only a container proves a move. Without one, either copy may be the newer, so both stay on record.
+    context
+        .server(&claim.machine)
+        .is_some_and(|server| server.containers_of(&claim.service).next().is_some())
+        || (!is_known && presence_of(context, record) != Presence::Data)
+}
+
+/// Returns what is left of the data that a record is about. A server that is gone cannot say.
+pub(super) fn presence_of(context: &Context<'_>, record: &DataRecord) -> Presence {
+    let Some(server) = context.server(&record.machine) else {
+        return Presence::Data;
+    };
+
+    match (
+        server.presence(&record.service, &record.place),
+        &record.volume,
+    ) {
+        (Presence::Missing, Some(name)) => {
+            server.presence(&record.service, &DataPlace::Volume(name.clone()))
+        }
+        (presence, _) => presence,
+    }
+}
+
+/// Returns Docker's name for the anonymous volume that a record is about, if a container mounts it.
+fn unnamed_volume(context: &Context<'_>, record: &DataRecord) -> Option<String> {
+    let DataPlace::Anonymous(path) = &record.place else {
+        return None;
+    };
+    let containers = context
+        .server(&record.machine)?
+        .containers_of(&record.service);
+
+    containers
+        .flat_map(|container| &container.mounts)
+        .find_map(|mount| match mount {
+            WritableMount::Anonymous { name, target } if target == path => Some(name.clone()),
+            _ => None,
+        })
 }
 
 /// Returns the ledger's records, completed with what an earlier build did not write down.
@@ -342,6 +407,7 @@ fn new_record(server: &Server<'_>, service: &str, place: DataPlace) -> DataRecor
         host: server.host.to_owned(),
         image: None,
         superseded: Vec::new(),
+        volume: None,
     }
 }
 

@@ -30,6 +30,16 @@ impl DataGuard<'_> {
             let container = server.containers_of(name).next().filter(|_| !has_data);
             let wanted = share.services.get(name);
 
+            // After an interrupted move, two servers are on record. The service must not run on both.
+            let is_spare_copy = wanted.is_none()
+                && server.containers_of(name).next().is_none()
+                && self
+                    .records_of(name)
+                    .any(|record| record.machine != server.machine);
+            if is_spare_copy {
+                continue;
+            }
+
             // Unless the service stays where it is, what counts is the data that it is about to open.
             let opened = wanted
                 .filter(|_| self.direction == Direction::Forward || !has_data)

@@ -10,7 +10,7 @@ use crate::manifest::Found;
 use crate::origin::Origin;
 use crate::refusal::Refusal;
 use crate::share::{MountedTree, ServiceShare, Share};
-use crate::tree::{Access, Tree, is_same_in_any_clone, resolve, spelled};
+use crate::tree::{Access, ContentHash, Tree, is_same_in_any_clone, resolve, spelled};
 
 pub(super) fn presence(server: &Server<'_>, root: &Path) -> Presence {
     server.presence("", &server.place(&spelled(root)))
@@ -71,6 +71,36 @@ pub(super) fn settle_mounts(
         }
     }
     Ok(())
+}
+
+/// Returns the snapshots that somebody has edited, and that a share's services mount now or are about to.
+/// Fails unless they may be overwritten: the release would either not be what runs, or drop the edits.
+pub(super) fn edited_snapshots(
+    context: &Context<'_>,
+    server: &Server<'_>,
+    share: &Share,
+) -> Result<BTreeSet<ContentHash>, Refusal> {
+    let mut trees = BTreeSet::new();
+
+    for (name, service) in share
+        .managed()
+        .filter(|_| !server.edited_snapshots.is_empty())
+    {
+        let versions = server.running_version(name).into_iter().chain([service]);
+        let (own, paths): (BTreeSet<_>, BTreeSet<_>) = versions
+            .flat_map(|version| server.edits_of(version))
+            .unzip();
+
+        if !paths.is_empty() && !context.request.consent.overwrite.contains(name) {
+            return Err(Refusal::EditedSnapshot {
+                host: server.host.to_owned(),
+                service: name.clone(),
+                paths,
+            });
+        }
+        trees.extend(own.into_iter().cloned());
+    }
+    Ok(trees)
 }
 
 /// Fails if the deploying machine lacks a path that has to come from there.

@@ -12,6 +12,7 @@ use crate::goal::Removal;
 use crate::ledger::{Ending, Ledger, LogEntry, Verb};
 use crate::refusal::Refusal;
 use crate::step::{Action, Change, Reason, Step, Wave};
+use crate::text::{join, quoted};
 
 pub(super) fn plan(context: &Context<'_>, removal: &Removal) -> Result<Plan, Refusal> {
     checks::is_own_project(context)?;
@@ -52,13 +53,16 @@ pub(super) fn plan(context: &Context<'_>, removal: &Removal) -> Result<Plan, Ref
         let volumes = if removal.has_volumes {
             own_volumes(context, server, removal)
         } else {
+            plan.notes.extend(unnamed_volumes(server, removal).map(|(service, name, target)| {
+                format!("NOTE: {service} on {} lets go of its unnamed volume at {}, and will start without it. The data stays in the volume {name}.", server.host, quoted(target))
+            }));
             BTreeSet::new()
         };
         if !volumes.is_empty() {
             plan.notes.insert(format!(
                 "{}: delete the volumes {}",
                 server.host,
-                crate::text::join(&volumes, ", ")
+                join(&volumes, ", ")
             ));
             erasing.push(action(Step::RemoveVolumes(volumes.clone())));
         }
@@ -126,15 +130,10 @@ fn own_volumes(context: &Context<'_>, server: &Server<'_>, removal: &Removal) ->
             .map(|(name, is_external)| (name, *is_external)),
     );
 
-    let mut anonymous = BTreeSet::new();
     for container in &server.containers {
         for mount in &container.mounts {
-            match mount {
-                WritableMount::Volume(volume) => users.push((volume, &container.service)),
-                WritableMount::Anonymous { name, .. } if concerns(removal, &container.service) => {
-                    anonymous.insert(name.clone());
-                }
-                _ => {}
+            if let WritableMount::Volume(volume) = mount {
+                users.push((volume, &container.service));
             }
         }
     }
@@ -149,7 +148,28 @@ fn own_volumes(context: &Context<'_>, server: &Server<'_>, removal: &Removal) ->
             && external.get(volume) != Some(&true)
             && own.all(|(_, service)| concerns(removal, service))
     });
-    named.cloned().chain(anonymous).collect()
+    named
+        .chain(unnamed_volumes(server, removal).map(|(_, name, _)| name))
+        .cloned()
+        .collect()
+}
+
+/// Returns the service, the name and the path of each anonymous volume of the containers to be removed.
+fn unnamed_volumes<'a>(
+    server: &'a Server<'_>,
+    removal: &'a Removal,
+) -> impl Iterator<Item = (&'a String, &'a String, &'a String)> {
+    let containers = server
+        .containers
+        .iter()
+        .filter(|container| concerns(removal, &container.service));
+
+    containers.flat_map(|container| {
+        container.mounts.iter().filter_map(|mount| match mount {
+            WritableMount::Anonymous { name, target } => Some((&container.service, name, target)),
+            _ => None,
+        })
+    })
 }
 
 fn ledger_after(context: &Context<'_>, removal: &Removal, erased: &[BTreeSet<String>]) -> Ledger {

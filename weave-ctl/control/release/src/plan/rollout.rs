@@ -9,6 +9,7 @@ use super::context::{Context, Server};
 use super::data::Direction;
 use super::files::FileUpdates;
 use super::images::{Provided, Supplies};
+use super::mounts;
 use super::order::{self, Level};
 use super::output::{Plan, ServerSummary, ServiceSummary};
 use super::steps::{self, ServerChanges};
@@ -23,7 +24,7 @@ use crate::refusal::Refusal;
 use crate::share::Share;
 use crate::snapshot::NetworkQuery;
 use crate::step::{Change, Reason, Wave};
-use crate::tree::{ContentHash, Tree};
+use crate::tree::{ContentHash, Tree, spelled};
 
 /// Time for which the latest crash of a container is worth a word.
 const RECENT_CRASH: Duration = Duration::from_mins(10);
@@ -85,6 +86,7 @@ impl Rollout<'_> {
         self.check_networks(&outdated)?;
         self.provide_images(&outdated, &mut supplies)?;
         let files = self.file_updates()?;
+        let edited = self.edited_snapshots()?;
         let changes = self.changes(&outdated, &files);
         self.check_trees(&changes)?;
         if context.has_questions() {
@@ -106,6 +108,8 @@ impl Rollout<'_> {
                 share: &self.destination.shares[server.index],
                 services: &changes[server.index],
                 outdated_networks: outdated_networks.clone(),
+                edited_snapshots: edited[server.index].clone(),
+                abandoned_jobs: self.abandoned_jobs(server),
                 started: Services::new(),
                 server,
                 files,
@@ -279,6 +283,43 @@ impl Rollout<'_> {
             .collect()
     }
 
+    /// An undo leaves edits where they are.
+    fn edited_snapshots(&self) -> Result<Vec<BTreeSet<ContentHash>>, Refusal> {
+        let servers = self.context.servers.iter().zip(&self.destination.shares);
+
+        servers
+            .map(|(server, share)| match self.direction {
+                Direction::Undo => Ok(BTreeSet::new()),
+                _ => mounts::edited_snapshots(self.context, server, share),
+            })
+            .collect()
+    }
+
+    /// Returns the jobs that a return leaves alone, but that still run for the release that it undoes.
+    fn abandoned_jobs(&self, server: &Server<'_>) -> Services {
+        let share = &self.destination.shares[server.index];
+        let is_abandoned = |container: &&Container| {
+            let name = &container.service;
+            self.direction != Direction::Forward
+                && self.context.history.pending.is_some()
+                && container.state.is_running()
+                && container.revision.is_some()
+                && container.revision != share.revision(name)
+                && share.left_alone.contains(name)
+                && share
+                    .services
+                    .get(name)
+                    .is_some_and(|service| service.is_job)
+        };
+
+        server
+            .containers
+            .iter()
+            .filter(is_abandoned)
+            .map(|container| container.service.clone())
+            .collect()
+    }
+
     fn changes<'c>(
         &'c self,
         outdated: &'c [BTreeSet<String>],
@@ -307,19 +348,27 @@ impl Rollout<'_> {
             return changes;
         }
 
-        // A container goes on seeing what was at the path of its mount when it started.
-        for (changes, updates) in changes.iter_mut().zip(files) {
-            for root in updates
+        // A container goes on seeing what was at the path of its mount when it started, and may have
+        // loaded the server's version of a file.
+        for ((server, changes), updates) in self.context.servers.iter().zip(&mut changes).zip(files)
+        {
+            let replaced = updates
                 .iter()
-                .filter(|update| update.replaces_root())
-                .map(|update| &update.root)
-            {
-                let users = changes
-                    .values_mut()
-                    .filter(|own| own.service.files.contains_key(root));
-                users.for_each(|own| {
-                    own.restart(Reason::Changed([crate::tree::spelled(root)].into()))
-                });
+                .filter(|update| update.replaces_root() || update.overwrites());
+
+            for own in changes.values_mut() {
+                let live = replaced
+                    .clone()
+                    .map(|update| update.root.clone())
+                    .filter(|root| own.service.files.contains_key(root));
+                let paths: BTreeSet<String> = live
+                    .chain(server.edits_of(own.service).map(|(_, path)| path))
+                    .map(|path| spelled(&path))
+                    .collect();
+
+                if !paths.is_empty() {
+                    own.restart(Reason::Changed(paths));
+                }
             }
         }
 
@@ -368,6 +417,7 @@ impl Rollout<'_> {
             own.server.ledger == *history
                 && own.server.share_of(release) == Some(own.share)
                 && own.files.is_empty()
+                && own.edited_snapshots.is_empty()
                 && own.leaving().next().is_none()
                 && own
                     .services
@@ -397,6 +447,15 @@ fn summarize(own: &ServerChanges<'_>, levels: &[Level<'_>]) -> ServerSummary {
                 starts_first,
             },
         );
+    }
+    for name in &own.abandoned_jobs {
+        let summary = ServiceSummary {
+            change: Change::Stop,
+            reason: Reason::Abandoned,
+            level: None,
+            starts_first: false,
+        };
+        services.insert(name.clone(), summary);
     }
     for container in own.leaving() {
         let summary = ServiceSummary {

@@ -95,6 +95,19 @@ impl Rollout<'_> {
             });
             let action = |step| Action::new(server.index, step, Reason::Bookkeeping);
 
+            if self.direction.stops_first_on(server) {
+                let mut writers = server.services();
+                writers.retain(|name| {
+                    server.runs(name)
+                        && changes
+                            .get(name)
+                            .map_or(!share.places(name), |own| own.change == Change::Update)
+                });
+                staging.extend(
+                    (!writers.is_empty())
+                        .then(|| Action::new(server.index, Step::Stop(writers), Reason::DiskFull)),
+                );
+            }
             if self.direction != Direction::Forward {
                 staging.push(action(Step::FreeReserve));
             }

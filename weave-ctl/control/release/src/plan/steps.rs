@@ -14,7 +14,7 @@ use crate::model::FailureAction;
 use crate::share::Share;
 use crate::snapshot::NetworkQuery;
 use crate::step::{Action, Change, ContainerIds, Reason, Step, Wave};
-use crate::tree::is_within;
+use crate::tree::{ContentHash, is_within};
 
 /// All that changes on one server.
 pub(super) struct ServerChanges<'a> {
@@ -26,6 +26,8 @@ pub(super) struct ServerChanges<'a> {
     pub networks: NetworkQuery,
     pub outdated_networks: BTreeSet<String>,
     pub fences_directory: bool,
+    pub edited_snapshots: BTreeSet<ContentHash>,
+    pub abandoned_jobs: Services,
     /// Services that have their steps.
     pub started: Services,
 }
@@ -200,6 +202,12 @@ impl<'a> ServerChanges<'a> {
         if !leftovers.is_empty() {
             wave.push(self.action(Step::Remove(leftovers), &Reason::Interrupted));
         }
+        if !self.abandoned_jobs.is_empty() {
+            wave.push(self.action(Step::Stop(self.abandoned_jobs.clone()), &Reason::Abandoned));
+        }
+        for tree in &self.edited_snapshots {
+            wave.push(self.action(Step::RestoreSnapshot(tree.clone()), &Reason::Requested));
+        }
         if !self.outdated_networks.is_empty() {
             wave.push(self.action(
                 Step::RemoveNetworks(self.outdated_networks.clone()),
@@ -249,15 +257,19 @@ impl<'a> ServerChanges<'a> {
                 .map(|update| self.action(Step::WriteFiles(update), &Reason::Missing)),
         );
 
-        // One run of Compose starts all that it can treat alike.
+        // One run of Compose starts all that it can treat alike. It starts none if an image is missing.
         let mut batches = BTreeMap::<_, (Services, &Reason)>::new();
         for (name, own) in changes().filter(|(_, own)| own.start == StartMode::InPlace) {
             let batch = batches
-                .entry((own.change == Change::Update, own.on_failure))
+                .entry((
+                    own.lacks_image,
+                    own.change == Change::Update,
+                    own.on_failure,
+                ))
                 .or_insert((Services::new(), &own.reason));
             batch.0.insert(name.clone());
         }
-        for ((recreates, on_failure), (services, reason)) in batches {
+        for ((_, recreates, on_failure), (services, reason)) in batches {
             wave.push(
                 self.action(
                     Step::Start {

@@ -12,7 +12,7 @@ use super::context::Agent;
 use super::model::render;
 use super::process::{docker, run};
 use super::store::INSTALLED;
-use super::{blobs, containers, garbage, images, live, networks, waiting};
+use super::{blobs, containers, former, garbage, images, live, networks, snapshots, waiting};
 use crate::Outcome;
 use crate::project::{Services, quoted};
 
@@ -48,6 +48,7 @@ pub(super) async fn apply(agent: &Agent<'_>, step: Step) -> Outcome {
             store.write_share(INSTALLED, &share)
         }
         Step::WriteFiles(changes) => live::update(store, agent.directories().await?, &changes),
+        Step::RestoreSnapshot(tree) => snapshots::restore(store, &tree),
 
         Step::Stop(services) => containers::stop_services(agent, &services).await,
         Step::Start {
@@ -92,7 +93,10 @@ async fn stage(agent: &Agent<'_>, share: &Share, services: &Services) -> Outcome
     let store = &agent.store;
     let directories = agent.directories().await?;
     if store.state()?.directories.is_none() {
-        store.change_state(|state| state.directories = Some(directories.clone()))?;
+        let env_files = former::env_files(agent).await?;
+        store.change_state(|state| {
+            (state.directories, state.env_files) = (Some(directories.clone()), env_files)
+        })?;
     }
     if services.is_empty() {
         return Ok(());
@@ -118,7 +122,7 @@ async fn stage(agent: &Agent<'_>, share: &Share, services: &Services) -> Outcome
             );
         }
         if !mount.is_live {
-            blobs::unpack(store, tree)?;
+            snapshots::unpack(store, tree)?;
         }
     }
 
@@ -144,7 +148,7 @@ async fn prepare_run(
         .filter(|(root, _)| copied.contains(*root));
     for (root, tree) in mounts.filter_map(|(root, mount)| Some((root, mount.tree.as_ref()?))) {
         let copy = store.root.join(format!("shares/{name}.{}", copies.len()));
-        blobs::unpack_to(store, tree, &copy)?;
+        snapshots::unpack_to(store, tree, &copy)?;
 
         agent.say(&format!(
             "The command gets its own copy of {}, which is kept for a day: {}",

@@ -1,18 +1,15 @@
-//! Receives files by their hashes, and unpacks trees of them.
+//! Receives files by their hashes.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use jiff::Timestamp;
 use sha2::{Digest as _, Sha256};
-use weave_os::file::IfFound as _;
-use weave_release::tree::{ContentHash, TreeEntry, resolve};
+use weave_release::tree::{ContentHash, TreeEntry};
 
 use super::store::Store;
-use crate::deploy::disk::set_access;
 use crate::deploy::frames::Frame;
 use crate::deploy::link::Link;
 use crate::{Failure, Outcome, cannot_change};
@@ -44,20 +41,27 @@ pub(super) fn missing<'a>(
 /// Fails unless files of this size fit twice: as they arrive, and where containers see them. Finding that
 /// out by trying would leave a database beside them without room.
 pub(super) fn check_room(store: &Store, bytes: u64) -> Outcome {
-    let disk = nix::sys::statvfs::statvfs(&store.root)
-        .map_err(|errno| cannot_change(&store.root)(errno.into()))?;
-    let (needed, free) = (2 * bytes, disk.blocks_available() * disk.fragment_size());
+    let needed = 2 * bytes;
 
-    // Some file systems don't know their size.
-    if needed > free && disk.blocks() > 0 {
-        bail!(
-            "The release's files need {:.1} MB in {}, and {:.1} MB are free.",
-            needed as f64 / 1e6,
+    match free_space(store) {
+        Some(free) if needed > free => bail!(
+            "The release's files need {} kB in {}, and {} kB are free.",
+            needed.div_ceil(1000),
             store.root.display(),
-            free as f64 / 1e6
-        );
+            free / 1000
+        ),
+        _ => Ok(()),
     }
-    Ok(())
+}
+
+/// Returns the bytes that are free in the store; `None` before there is one, or if its file system
+/// doesn't know its size.
+pub(super) fn free_space(store: &Store) -> Option<u64> {
+    let disk = nix::sys::statvfs::statvfs(&store.root)
+        .ok()
+        .filter(|disk| disk.blocks() > 0)?;
+
+    Some(disk.blocks_available() * disk.fragment_size())
 }
 
 /// Returns the next part of a file or an image; `None` at its end.
@@ -106,52 +110,4 @@ async fn receive_file(path: &Path, link: &mut Link) -> Result<ContentHash, Failu
     }
 
     Ok(hasher.into())
-}
-
-/// Creates the snapshot of a tree.
-pub(super) fn unpack(store: &Store, hash: &ContentHash) -> Outcome {
-    link_snapshot(&store.snapshot(hash), |path| {
-        unpack_to(store, hash, path).and_then(|()| store.sync())
-    })
-}
-
-/// Has `create` put a snapshot under a name that says nothing, and links to that. Every local user can
-/// read the real path of a mount, and a hash there would let them confirm a guess of a secret.
-pub(super) fn link_snapshot(link: &Path, create: impl FnOnce(&Path) -> Outcome) -> Outcome {
-    let name = Timestamp::now().as_nanosecond().to_string();
-    create(&link.with_file_name(&name))?;
-
-    fs::remove_file(link)
-        .if_found()
-        .and_then(|_| symlink(name, link))
-        .map_err(cannot_change(link))
-}
-
-pub(super) fn unpack_to(store: &Store, hash: &ContentHash, root: &Path) -> Outcome {
-    let tree = store
-        .listing(hash)?
-        .ok_or_else(|| cannot_change(&store.blob(hash))(io::ErrorKind::NotFound.into()))?;
-
-    for (relative, entry) in &tree {
-        let path = resolve(root, relative);
-        let created = match entry {
-            TreeEntry::Directory { .. } => fs::create_dir(&path),
-            TreeEntry::File { hash, .. } => fs::copy(store.blob(hash), &path).map(drop),
-            TreeEntry::Link { target } => symlink(target, &path),
-        };
-        created.map_err(cannot_change(&path))?;
-    }
-
-    for (relative, access) in tree
-        .iter()
-        .rev()
-        .filter_map(|(relative, entry)| Some((relative, entry.access()?)))
-    {
-        let path = resolve(root, relative);
-        File::open(&path)
-            .and_then(|file| set_access(&file, access))
-            .map_err(cannot_change(&path))?;
-    }
-
-    Ok(())
 }

@@ -1,6 +1,7 @@
 //! The project that ran on the server before its first release: with plain Compose, after
 //! `weave compose setup`, or from a copy of its directory.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use weave_release::image::Image;
@@ -8,17 +9,50 @@ use weave_release::share::Share;
 
 use super::context::{Agent, COMPOSE_DIRECTORY_LABEL};
 use crate::deploy::cutting::{ServiceDraft, rename_variables};
-use crate::files::ComposeFiles;
-use crate::saved::{self, HOST_FILE, SavedProject};
-use crate::{Failure, Outcome, ProjectSelection, engine};
+use crate::engine::{self, ServiceContainer};
+use crate::files::{is_generated, is_missing};
+use crate::saved::HOST_FILE;
+use crate::{Failure, Outcome, ProjectSelection, cannot_change, dotenv};
 
 /// Labels in which Compose notes how it has read a container's project.
 const FILES_LABEL: &str = "com.docker.compose.project.config_files";
 const ENV_FILES_LABEL: &str = "com.docker.compose.project.environment_file";
 
-/// The server's Compose file for a project that was taken over. Compose fails on it before it does anything.
-const REFUSAL: &str = "x-weave-taken-over: \"${WEAVE_TAKEN_OVER?this directory has an old version of the project, which is now deployed \
-    with 'weave compose up'. To run it here again, use 'weave compose down' and then 'weave compose undo'}\"\n";
+/// What plain Compose says in the directory of a project that was taken over.
+const REFUSAL: &str = "This directory has an old version of the project, which is now deployed with 'weave compose up'. To run it here again, \
+    bring it up to date, so that no older image opens newer data, and use 'weave compose down' and 'weave compose undo'.";
+
+/// Returns the paths that Compose has listed in a label.
+fn paths_in(container: &ServiceContainer, label: &str) -> Vec<PathBuf> {
+    let list = container
+        .label(label)
+        .filter(|_| container.facts.revision.is_none());
+
+    list.unwrap_or_default()
+        .split_terminator(',')
+        .map(PathBuf::from)
+        .collect()
+}
+
+/// Returns the user's Compose files, apart from the main one, from which plain Compose has made a
+/// container, and which are still there.
+pub(super) fn override_files(container: &ServiceContainer) -> Vec<PathBuf> {
+    let files = paths_in(container, FILES_LABEL).into_iter().skip(1);
+
+    files
+        .filter(|file| !file.ends_with(HOST_FILE) && !is_missing(file) && !is_generated(file))
+        .collect()
+}
+
+/// Returns the files that were named with `--env-file` when plain Compose made the project's containers.
+pub(super) async fn env_files(agent: &Agent<'_>) -> Result<BTreeSet<PathBuf>, Failure> {
+    let containers = engine::containers(agent.project).await?;
+
+    Ok(containers
+        .iter()
+        .flat_map(|container| paths_in(container, ENV_FILES_LABEL))
+        .collect())
+}
 
 /// Returns the containers that no release has made as a share, so far without an outline.
 pub(super) async fn read(agent: &Agent<'_>) -> Result<Share, Failure> {
@@ -29,14 +63,7 @@ pub(super) async fn read(agent: &Agent<'_>) -> Result<Share, Failure> {
         return Ok(share);
     };
 
-    let paths = |label| {
-        first
-            .label(label)
-            .unwrap_or_default()
-            .split_terminator(',')
-            .map(PathBuf::from)
-            .collect()
-    };
+    let paths = |label| paths_in(first, label);
     let mut compose = agent.compose().await?.clone();
     compose.selection = ProjectSelection {
         files: paths(FILES_LABEL),
@@ -77,31 +104,19 @@ pub(super) async fn read(agent: &Agent<'_>) -> Result<Share, Failure> {
     Ok(share)
 }
 
-/// Makes plain Compose fail in the directory in which the project was taken over, by the same reference
-/// with which `setup` has it load the server's placement.
-pub(super) async fn fence_directory(
-    agent: &Agent<'_>,
-    directory: &Path,
-    record: &SavedProject,
-) -> Outcome {
-    if crate::read_project_file(&saved::directory_of(agent.project)?.join(HOST_FILE))
-        .is_ok_and(|text| text == REFUSAL)
-    {
-        return Ok(());
-    }
+/// Makes plain Compose fail in the directory in which the project was taken over.
+pub(super) fn fence_directory(agent: &Agent<'_>, directory: &Path) -> Outcome {
+    let mut files = agent.store.state()?.env_files;
+    files.retain(|file| file.is_file() && file.starts_with(directory));
+    files.insert(directory.join(".env"));
 
-    let mut compose = agent.compose().await?.clone();
-    compose.selection = ProjectSelection {
-        directory: Some(directory.to_owned()),
-        ..ProjectSelection::default()
-    };
-    compose.load_settings().await?;
-
-    // Without a file of a usual name, Compose only runs with `-f`, and then fails on the networks.
-    if let Ok(files) = ComposeFiles::find(&compose.selection)
-        && files.is_in(directory)
-    {
-        files.refer_to_placement(agent.project)?;
+    for file in files {
+        if dotenv::set_refusal(&file, REFUSAL).map_err(cannot_change(&file))? {
+            agent.say(&format!(
+                "NOTE: A line in {} now makes plain 'docker compose' fail there, so that the old version can't return.",
+                file.display()
+            ));
+        }
     }
-    record.write(agent.project, REFUSAL)
+    Ok(())
 }

@@ -13,8 +13,8 @@ use weave_release::ledger::ReleaseNumber;
 use weave_release::share::Share;
 use weave_release::tree::TreeEntry;
 
-use super::blobs::link_snapshot;
 use super::context::Agent;
+use super::snapshots::link_snapshot;
 use super::store::{INSTALLED, RELEASE_DIRECTORIES, Store};
 use super::{images, live};
 use crate::{Failure, Outcome, cannot_change, engine};
@@ -163,9 +163,23 @@ fn snapshots_behind_links(
 
 /// Removes all releases of a project that is down, and the files that they have brought.
 pub(super) async fn forget(agent: &Agent<'_>) -> Outcome {
-    live::remove_unused(&agent.store, agent.directories().await?)?;
-    remove_releases(&agent.store)?;
+    let (releases, live) = (
+        remove_releases(&agent.store),
+        live::remove_unused(&agent.store, agent.directories().await?),
+    );
+    let used = releases.and(live).map_err(|failure| {
+        failure!(
+            "{}\nIf another user has deployed that, only root can remove it.",
+            failure.text
+        )
+    })?;
 
+    for path in used {
+        agent.say(&format!(
+            "NOTE: Containers have written in {}, so it stays, with the files that were deployed to it. Delete it if they are secret.",
+            path.display()
+        ));
+    }
     images::remove_tags(agent, std::iter::empty()).await
 }
 
@@ -201,12 +215,17 @@ fn remove_releases(store: &Store) -> Outcome {
             .filter(|(name, _)| name.starts_with("variables-"))
             .map(|(_, path)| path),
     );
-    paths.iter().try_for_each(|path| {
-        remove_tree(path)
-            .if_found()
-            .map(drop)
-            .map_err(cannot_change(path))
-    })
+    // A file that can't be removed must not shield the others.
+    let outcomes: Vec<Outcome> = paths
+        .iter()
+        .map(|path| {
+            remove_tree(path)
+                .if_found()
+                .map(drop)
+                .map_err(cannot_change(path))
+        })
+        .collect();
+    outcomes.into_iter().collect()
 }
 
 /// Removes something that is no longer needed. What another user has made waits for that user's next

@@ -17,9 +17,10 @@ use weave_release::image::{Image, keep_tag};
 use weave_release::share::Share;
 use weave_release::tree::resolve;
 
-use super::blobs::{next_data, unpack_to};
+use super::blobs::next_data;
 use super::context::Agent;
 use super::process::{docker, run, run_with};
+use super::snapshots::unpack_to;
 use crate::deploy::frames::Frame;
 use crate::deploy::link::Link;
 use crate::deploy::protocol::{Build, Logins};

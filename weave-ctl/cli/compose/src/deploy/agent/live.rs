@@ -11,8 +11,10 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
+use nix::errno::Errno;
 use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::Mode;
+use nix::unistd::{AccessFlags, access};
 use tempfile::{Builder, NamedTempFile};
 use weave_os::file::IfFound as _;
 use weave_release::data::Presence;
@@ -22,8 +24,9 @@ use weave_release::tree::{Access, ContentHash, TreeEntry, is_within, resolve, sp
 
 use super::store::{Store, sync_file_system};
 use crate::deploy::disk::{access_of, hash_file, set_access};
+use crate::files::is_missing;
 use crate::project::quoted;
-use crate::{Outcome, cannot_change};
+use crate::{Failure, Outcome, cannot_change};
 
 /// Bits that let the other members of Docker's group update a user's directory.
 const SHARED_BITS: u32 = 0o2070;
@@ -70,7 +73,7 @@ impl Entry {
 }
 
 /// Looks at a located path.
-fn found_at(path: &Path) -> Found {
+pub(super) fn found_at(path: &Path) -> Found {
     let content = match path.symlink_metadata() {
         Err(error) if error.kind() == ErrorKind::NotFound => return Found::Nothing,
         Ok(metadata) if metadata.is_dir() => return Found::Directory,
@@ -159,7 +162,18 @@ pub(super) fn scan(
         }
     });
 
+    let is_unwritable = |path: &&PathBuf| {
+        let located = directories.live(path);
+        let directory = located
+            .ancestors()
+            .skip(1)
+            .find(|directory| !is_missing(directory));
+        directory
+            .is_some_and(|directory| access(directory, AccessFlags::W_OK) == Err(Errno::EACCES))
+    };
+
     Scan {
+        unwritable: paths.iter().filter(is_unwritable).cloned().collect(),
         found: paths
             .into_iter()
             .map(|path| (path.clone(), find(directories, &path)))
@@ -271,8 +285,12 @@ fn remove_emptied_directories(
     Ok(())
 }
 
-/// Deletes the files of the live paths in which no container has written anything.
-pub(super) fn remove_unused(store: &Store, directories: &Directories) -> Outcome {
+/// Deletes the files of the live paths in which no container has written anything. Returns the others that
+/// hold files of a deployment, which may be part of the data by now.
+pub(super) fn remove_unused(
+    store: &Store,
+    directories: &Directories,
+) -> Result<BTreeSet<PathBuf>, Failure> {
     let mut state = store.state()?;
     let is_unused = |root: &&PathBuf| {
         presence(&state.manifest, &directories.live(root), root) != Presence::Data
@@ -291,11 +309,22 @@ pub(super) fn remove_unused(store: &Store, directories: &Directories) -> Outcome
     state
         .installed
         .retain(|root, _| !unused.iter().any(|unused| is_within(root, unused)));
-    if unused.is_empty() {
-        Ok(())
-    } else {
-        store.write_state(&state)
+    if !unused.is_empty() {
+        store.write_state(&state)?;
     }
+
+    let has_deployed = |root: &&PathBuf| {
+        state
+            .manifest
+            .iter()
+            .any(|(path, file)| file.is_created && is_within(path, root))
+    };
+    Ok(state
+        .installed
+        .keys()
+        .filter(has_deployed)
+        .map(|root| directories.live(root))
+        .collect())
 }
 
 fn open_without_following(path: &Path) -> io::Result<File> {

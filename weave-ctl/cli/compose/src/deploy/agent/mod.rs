@@ -17,6 +17,7 @@ mod live;
 mod model;
 mod networks;
 mod process;
+mod snapshots;
 mod store;
 mod survey;
 mod waiting;

@@ -213,8 +213,7 @@ pub(super) async fn finish(
 
     // The daemon and the networks still keep the old version from starting.
     if fences_directory
-        && let Err(failure) =
-            former::fence_directory(agent, &record.placement.directory, &record).await
+        && let Err(failure) = former::fence_directory(agent, &record.placement.directory)
     {
         agent.say(&format!("WARNING: {}", failure.text));
     }

@@ -43,6 +43,8 @@ const LOCK_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct HostState {
     /// `None` before the first deployment.
     pub directories: Option<Directories>,
+    /// The env files that plain Compose was given before a takeover.
+    pub env_files: BTreeSet<PathBuf>,
     pub manifest: Manifest,
     /// The tree that each live path has received in full.
     pub installed: BTreeMap<PathBuf, Option<ContentHash>>,

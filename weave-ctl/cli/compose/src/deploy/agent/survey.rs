@@ -6,11 +6,16 @@ use weave_api_types::Report;
 use weave_release::container::Container;
 use weave_release::data::MachineId;
 use weave_release::ledger::Ledger;
+use weave_release::share::Share;
 use weave_release::snapshot::{ClusterView, Survey};
 
 use super::context::Agent;
+use super::{blobs, former, snapshots};
 use crate::engine::{self, ServiceContainer};
 use crate::{Failure, host_networks};
+
+/// Bytes below which a disk counts as full.
+const SPACE_TO_GO_BACK: u64 = 64 << 10;
 
 pub(super) async fn survey(agent: &Agent<'_>) -> Result<Survey, Failure> {
     let (report, containers, architecture) = tokio::join!(
@@ -20,6 +25,7 @@ pub(super) async fn survey(agent: &Agent<'_>) -> Result<Survey, Failure> {
     );
     let (containers, architecture) = (containers?, architecture?);
     let (ledger, state) = (agent.store.ledger()?, agent.store.state()?);
+    let shares = agent.store.releases()?;
 
     // Logs and `down` work without the daemon.
     let (machine, mut cluster) = match report {
@@ -48,13 +54,15 @@ pub(super) async fn survey(agent: &Agent<'_>) -> Result<Survey, Failure> {
             .map(|container| describe(agent, container))
             .collect(),
         directories: agent.directories().await?.clone(),
-        shares: agent.store.releases()?,
+        edited_snapshots: snapshots::edited(&agent.store, shares.values().flat_map(Share::trees))?,
+        is_disk_full: blobs::free_space(&agent.store).is_some_and(|bytes| bytes < SPACE_TO_GO_BACK),
         installed: state.installed,
         builds: state.builds,
         machine,
         architecture,
         cluster,
         ledger,
+        shares,
     })
 }
 
@@ -68,6 +76,7 @@ fn describe(agent: &Agent<'_>, container: &ServiceContainer) -> Container {
 
     Container {
         has_lost_files: sources.any(|source| matches!(source.try_exists(), Ok(false))),
+        override_files: former::override_files(container),
         ..container.with_ports()
     }
 }

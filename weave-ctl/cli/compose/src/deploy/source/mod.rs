@@ -244,6 +244,7 @@ impl Source {
             sources.images.entry(name.clone()).or_default().recipe = Some(recipe.planned.clone());
         }
         sources.checkout.commit = git::head(self.directory())?;
+        sources.checkout.compose_files = self.reader.compose_files();
         sources.checkout.ignored_overrides = self.reader.ignored_overrides()?;
 
         Ok((
@@ -359,7 +360,8 @@ impl Source {
 
         // Asking Compose takes as long as the rest of a deployment that changes nothing.
         if !is_deployed {
-            let (settings, env_files) = self.reader.settings().await?;
+            let (settings, env_files) =
+                self.reader.settings(&self.selected.service_names()).await?;
             checkout.settings = Some(settings);
 
             if history.current().is_none() {

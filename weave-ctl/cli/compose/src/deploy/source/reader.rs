@@ -166,6 +166,17 @@ impl ProjectReader {
             .map(|file| paths::without_marks(&file.to_string_lossy()).into())
     }
 
+    /// Returns the Compose files, relative to the project's directory if they lie in it.
+    pub fn compose_files(&self) -> BTreeSet<PathBuf> {
+        let relative = |file: PathBuf| {
+            file.strip_prefix(&self.paths.directory)
+                .unwrap_or(&file)
+                .to_owned()
+        };
+
+        self.source_paths().map(relative).collect()
+    }
+
     /// Returns the mode and the owner of the main Compose file.
     pub fn checkout_access(&self) -> Result<Access, Failure> {
         let main = self.source_paths().next().unwrap_or_default();

@@ -15,6 +15,7 @@ use super::reader::ProjectReader;
 use crate::Failure;
 use crate::deploy::references::{entries, items};
 use crate::program::AS_JSON;
+use crate::project::Services;
 
 /// Options of `config` for the project as it is written.
 const AS_WRITTEN: [&str; 3] = ["--no-interpolate", "--no-consistency", "--no-normalize"];
@@ -23,7 +24,10 @@ const AMBIENT: [&str; 5] = ["COMPOSE_PROJECT_NAME", "HOME", "PATH", "PWD", "USER
 
 impl ProjectReader {
     /// Also returns the env files of the services, relative to the project's directory.
-    pub async fn settings(&self) -> Result<(Settings, BTreeSet<PathBuf>), Failure> {
+    pub async fn settings(
+        &self,
+        selected: &Services,
+    ) -> Result<(Settings, BTreeSet<PathBuf>), Failure> {
         let ProjectReader {
             compose,
             files,
@@ -59,9 +63,15 @@ impl ProjectReader {
             .skip(1)
             .filter_map(|row| row.split(' ').next())
             .collect();
-        names.extend(interpolated(&model));
-        names.extend(taken_by_name(&document));
+        let written = names_in(&document);
+        names.extend(written.iter().map(String::as_str));
         names.retain(|name| is_name(name) && !AMBIENT.contains(name));
+
+        let mut needed = document.clone();
+        if let Some(services) = needed.get_mut("services").and_then(Value::as_object_mut) {
+            services.retain(|name, _| selected.contains(name));
+        }
+        let unneeded = &written - &names_in(&needed);
 
         let mut settings = Settings::default();
         let values = compose
@@ -70,6 +80,7 @@ impl ProjectReader {
         for name in names {
             match values.get(name) {
                 Some(value) if !value.is_empty() => settings.present.insert(name.to_owned()),
+                _ if unneeded.contains(name) => settings.unneeded.insert(name.to_owned()),
                 _ => settings.absent.insert(name.to_owned()),
             };
         }
@@ -85,7 +96,9 @@ impl ProjectReader {
 
         let mut env_files = BTreeSet::new();
         let services = entries(&document["services"]);
-        for entry in services.flat_map(|(_, service)| items(&service["env_file"])) {
+        for (name, entry) in services
+            .flat_map(|(name, service)| items(&service["env_file"]).map(move |entry| (name, entry)))
+        {
             let path = entry
                 .as_str()
                 .or(entry["path"].as_str())
@@ -97,8 +110,10 @@ impl ProjectReader {
                 let exists = paths.directory.join(&relative).exists();
                 let set = if exists {
                     &mut settings.present
-                } else {
+                } else if selected.contains(name) {
                     &mut settings.absent
+                } else {
+                    &mut settings.unneeded
                 };
 
                 set.insert(spelled(&relative));
@@ -116,6 +131,14 @@ fn is_name(text: &str) -> bool {
 
 fn is_part_of_name(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
+}
+
+/// Returns the variables that a model uses.
+fn names_in(document: &Value) -> BTreeSet<String> {
+    interpolated(&document.to_string())
+        .chain(taken_by_name(document))
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Returns the names in `$NAME` and `${NAME…}`.
