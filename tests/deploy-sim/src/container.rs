@@ -150,7 +150,11 @@ impl Container {
             number: self.number,
             revision: self.revision.clone(),
             image_id: server.id_of(&self.image),
-            image_name: self.config.image.clone(),
+            image_name: if self.image.answers_to(&self.config.image) {
+                self.config.image.clone()
+            } else {
+                "weave-release:kept".to_owned()
+            },
             state,
             uptime: Duration::from_secs(uptime),
             restarts,

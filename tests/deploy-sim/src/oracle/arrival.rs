@@ -60,7 +60,12 @@ impl Oracle {
                 let release = releases
                     .find(|own| (own.number, own.created) == (target.number, target.created));
                 release.map_or(Ok(()), |release| {
-                    arrival.check_release(release, &command.kept)
+                    // Only its share says that a replica was told to keep another image than the others have.
+                    let forgotten = self.kept.iter().filter(|_| !self.gaps.is_empty());
+                    arrival.check_release(
+                        release,
+                        &command.kept.iter().chain(forgotten).cloned().collect(),
+                    )
                 })
             }
             (_, Err(CommandFailure::Undone { number, kept })) if self.knows_releases() => {

@@ -27,7 +27,13 @@ impl DataHistory {
 
         match (effect, command) {
             (Effect::Started(container), _) => {
-                self.witness(server, container, command.map_or(0, |command| command.own));
+                self.witness(
+                    server,
+                    container,
+                    command
+                        .filter(|command| command.members.contains(&server))
+                        .map_or(0, |command| command.own),
+                );
                 self.check_company(world, command, server, container)
                     .and(self.check_home(world, command, server, container))
                     .and(self.check_image(world, command, server, container))

@@ -105,7 +105,7 @@ impl Oracle {
                 matches!(command.invocation.verb, Verb::Up(_) | Verb::Pull) && !is_return
             }
             // Nobody can be asked during a return, which does what it can with what is left.
-            Trouble::ImageMissing => is_return && self.has_pruned,
+            Trouble::ImageMissing => is_return && self.may_have_lost_images(),
             _ => false,
         }
     }

@@ -316,16 +316,27 @@ impl<'a> Server<'a> {
     /// Returns the number of the newest share that a container could have been made from.
     fn source_of(&self, container: &Container) -> Option<ReleaseNumber> {
         let sources = self.sources.get_or_init(|| {
-            let sources =
-                self.containers.iter().filter_map(|container| {
-                    let (number, _) = self.shares.iter().rev().find(|(number, share)| {
-                        match &container.revision {
-                            Some(_) => share.revision(&container.service) == container.revision,
+            let sources = self.containers.iter().filter_map(|container| {
+                let name = &container.service;
+                let candidates =
+                    self.shares
+                        .iter()
+                        .filter(|(number, share)| match &container.revision {
+                            Some(_) => share.revision(name) == container.revision,
                             None => **number == FORMER,
-                        }
-                    })?;
-                    Some((container.id.clone(), *number))
-                });
+                        });
+
+                // The revision doesn't cover the number of containers.
+                let count = self.containers_of(name).count();
+                let has_count = |share: &Share| {
+                    share
+                        .services
+                        .get(name)
+                        .is_some_and(|service| service.definition().replicas() == count)
+                };
+                let (number, _) = candidates.max_by_key(|(_, share)| has_count(share))?;
+                Some((container.id.clone(), *number))
+            });
             sources.collect()
         });
 

@@ -27,8 +27,12 @@ impl DataGuard<'_> {
                 .records_of(name)
                 .filter(|record| record.machine == server.machine)
                 .collect();
-            let container = server.containers_of(name).next().filter(|_| !has_data);
             let wanted = share.services.get(name);
+            let may_stay = wanted.is_some() || self.direction != Direction::Undo;
+            let container = server
+                .containers_of(name)
+                .next()
+                .filter(|_| !has_data && may_stay);
 
             // After an interrupted move, two servers are on record. The service must not run on both.
             let is_spare_copy = wanted.is_none()

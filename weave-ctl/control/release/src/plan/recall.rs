@@ -153,6 +153,12 @@ fn stranded(
                     || (container.revision.is_some() && server.version_of(container).is_some())
             });
 
+            let has_moved = context
+                .servers
+                .iter()
+                .any(|other| other.runs(service) && !shares[other.index].places(service));
+            let has_changed = has_changed || (has_moved && !server.runs(service));
+
             if context.request.consent.keep.contains(service)
                 || (has_changed && direction == Direction::Undo)
             {

@@ -27,13 +27,15 @@ impl Rollout<'_> {
         ledger.begin(release);
         ledger.claims = holdings::claims(self.context, &self.destination.shares, self.holdings);
 
-        // A claim that this release repeats stays a claim until its container is seen to be ready.
+        // A claim that this release repeats stays a claim until its container is seen to be ready. If that
+        // container is replaced, it has to be judged now.
         let is_open = |claim: &DataRecord| {
-            let is_ready = self
-                .context
-                .server(&claim.machine)
-                .is_some_and(|server| server.containers_of(&claim.service).any(is_steady));
-            !is_ready
+            let is_decided = self.context.server(&claim.machine).is_some_and(|server| {
+                let change = changes[server.index].get(&claim.service);
+                server.containers_of(&claim.service).any(is_steady)
+                    || change.is_some_and(|own| own.change == Change::Update)
+            });
+            !is_decided
                 && ledger.claims.iter().any(|new| {
                     new.is_about(claim)
                         && new

@@ -76,7 +76,7 @@ pub(super) async fn keep_all(agent: &Agent<'_>, shares: &[Share]) -> Outcome {
 
 /// Returns the reference by which Compose finds each service's image: its name if that means the
 /// image, and otherwise its own tag. A name that is free, or that the project builds, is made to mean
-/// it. Any other name may be another project's, and stays as it is.
+/// it, unless the image was kept from another name. Any other name may be another project's, and stays as it is.
 pub(super) async fn references(
     agent: &Agent<'_>,
     share: &Share,
@@ -91,6 +91,7 @@ pub(super) async fn references(
             let mut meaning = engine::image(name).await?.map(|image| image.id);
             let may_take = !share.left_alone.contains(service)
                 && !name.contains('@')
+                && own.named_image().name == *name
                 && (meaning.is_none() || image.is_built);
 
             if may_take
