@@ -7,6 +7,7 @@ mod data;
 mod files;
 mod images;
 mod judge;
+mod meddling;
 mod model;
 mod recovery;
 mod releases;

@@ -73,7 +73,7 @@ release 2 'busybox false'; fails weave up; said 'release 1 is serving'; serves 1
         r#"
 free() { h1 "df --output=avail $STORE"; }
 release 3; weave up; before=$(free)
-head -c 30M /dev/urandom >site/video; refused 'MB are free' up; rm site/video
+head -c 30M /dev/urandom >site/video; refused 'kB are free' up; rm site/video
 test "$(free)" = "$before"
 
 fails h1 "cat /dev/zero >$STORE/filler"; weave rollback; serves 1
