@@ -188,11 +188,13 @@ impl Arrival<'_> {
         for (id, service) in &release.containers {
             let is_lost = self.command.found.contains(id)
                 && !self.world.containers().any(|(_, own)| own.id == *id);
+            // The networks that plain Compose may use again are new ones.
+            let has_new_networks =
+                release.number == FORMER && !self.world.servers[0].directories.is_in_store;
             let may_go = self.command.incident.is_some()
                 || kept.contains(service)
                 || (release.vague.contains(service) && release.number != FORMER)
-// The networks that plain Compose may use again are new ones.
-|| (release.number == FORMER && !self.world.servers[0].directories.is_in_store);
+                || has_new_networks;
 
             Rule::NothingUnasked.demand(!is_lost || may_go, || {
                 format!("{service} has lost the container that it had in that release")

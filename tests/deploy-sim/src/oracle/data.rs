@@ -95,7 +95,18 @@ impl DataHistory {
             .into_iter()
             .flat_map(|own| own.witnesses.values());
 
-        self.has_data(world, home) && witnesses.any(|witnesses| command.can_know(*witnesses))
+        // Only a container or a finished command tells whether an anonymous volume was ever created.
+        let server = &world.servers[home.0];
+        let is_unseen = is_anonymous(&home.1)
+            && !server
+                .containers
+                .iter()
+                .any(|own| own.place.as_ref() == Some(&home.1))
+            && server.records.ledger.releases.is_empty();
+
+        !is_unseen
+            && self.has_data(world, home)
+            && witnesses.any(|witnesses| command.can_know(*witnesses))
     }
 
     /// Fails if a container starts while another of its service runs on other data.

@@ -72,14 +72,21 @@ impl Oracle {
         let release = returned_to
             .and_then(|number| self.releases.numbered(number))
             .filter(|_| self.knows_releases());
+
+        // A service that stays with data that it has moved to may have no other version there.
+        let may_have_moved = !command.kept.is_empty()
+            || self
+                .data
+                .lineages
+                .values()
+                .any(|lineage| !lineage.waived.is_empty());
         let is_sound = release.is_some_and(|release| {
             release.vague.is_empty()
                 && command
                     .members
                     .iter()
                     .all(|server| release.servers.contains(server) && !self.gaps.contains(server))
-                // A service that stays with data that it has moved to may have no other version there.
-&& self.data.lineages.values().all(|lineage| lineage.waived.is_empty()) && command.kept.is_empty()
+                && !may_have_moved
                 && release
                     .versions
                     .values()
@@ -101,6 +108,8 @@ impl Oracle {
     fn excuses(&self, command: &Command, trouble: &Trouble, is_return: bool) -> bool {
         match trouble {
             Trouble::NoRoomForImage | Trouble::PortKept => true,
+            // The user has asked for services of two releases.
+            Trouble::PortTaken => !command.invocation.consent.keep.is_empty(),
             Trouble::DiskFull => {
                 matches!(command.invocation.verb, Verb::Up(_) | Verb::Pull) && !is_return
             }

@@ -7,6 +7,7 @@ use weave_release::command::CommandFailure;
 use weave_release::ledger::{FORMER, ReleaseNumber};
 
 use super::Command;
+use crate::agent::Trouble;
 use crate::config::Config;
 use crate::container::{Container, Maker};
 use crate::edits::SERVICES;
@@ -294,11 +295,18 @@ impl ReleaseHistory {
                 .containers()
                 .filter(|(_, own)| own.service == name)
                 .peekable();
+            let mut hosts = project
+                .services
+                .get(&name)
+                .into_iter()
+                .flat_map(|own| &own.hosts);
             let is_in_order = command.promises.was_settled
+                && hosts.all(|host| world.servers[*host].containers_of(&name).next().is_some())
                 && own.peek().is_some()
                 && own.all(|(_, own)| own.serves(world.now) && own.maker == Maker::Weave);
 
             if command.may_have_lost_containers()
+                || command.troubles.contains(&Trouble::DiskFull)
                 || !(is_managed(&name) || is_absent || is_in_order)
             {
                 release.vague.insert(name);

@@ -98,14 +98,21 @@ impl Oracle {
 
             let files = project.files_of(&service.config);
             for (server, container) in &own {
+                // Only a record says what the umask and the owner of the earlier checkout were.
+                let is_comparable = service.config.mounts().next().is_none()
+                    || has_share(world, *server, container);
+                // Compose replaces all of a service's containers on a server, or none.
+                let is_like_twins = world.servers[*server].containers_of(name).all(|twin| {
+                    twin.revision == container.revision && twin.image == container.image
+                });
+
                 let is_unchanged = container.maker == Maker::Weave
                     && container.config == service.config
                     && container.files == files
-// Only a record says what the umask and the owner of the earlier checkout were.
-&& (service.config.mounts().next().is_none() || has_share(world, *server, container))
-                    // Compose replaces all of a service's containers on a server, or none.
-&& world.servers[*server].containers_of(name).all(|twin| twin.revision == container.revision && twin.image == container.image)
-&& container.is_attached && service.hosts.contains(server)
+                    && is_comparable
+                    && is_like_twins
+                    && container.is_attached
+                    && service.hosts.contains(server)
                     && world.servers[*server].containers_of(name).count() <= service.replicas
                     && self.releases.has_made(container);
 

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use crate::Services;
 use crate::goal::{Destination, Goal, Request};
 use crate::image::Image;
-use crate::ledger::{Ending, ReleaseNumber};
+use crate::ledger::{Ending, Ledger, ReleaseNumber};
 use crate::model::FailureAction;
 use crate::plan::{Halt, Plan, plan};
 use crate::refusal::Refusal;
@@ -86,6 +86,7 @@ pub async fn preview(
         servers,
         request,
         snapshots,
+        recorded: Ledger::default(),
     }
     .plan(goal)
     .await
@@ -105,6 +106,7 @@ pub async fn carry_out(
         servers,
         request,
         snapshots,
+        recorded: Ledger::default(),
     };
 
     let plan = command.plan_with_images(goal).await?;
@@ -120,6 +122,8 @@ struct Command<'a, S> {
     servers: &'a S,
     request: &'a Request,
     snapshots: &'a mut [Snapshot],
+    /// What the command has last had the servers record. It goes on from there, even if they lose it.
+    recorded: Ledger,
 }
 
 /// The faults of some waves.
@@ -139,7 +143,7 @@ impl Faults {
 impl<S: Servers> Command<'_, S> {
     /// Plans, and answers the planner's questions until it has no more.
     async fn plan(&mut self, goal: &Goal) -> Result<Plan, CommandFailure> {
-        let history = Snapshot::history(&self.snapshots);
+        let history = Ledger::merge([&self.recorded, &Snapshot::history(self.snapshots)]);
 
         loop {
             let queries = match plan(self.request, goal, &history, self.snapshots) {
@@ -346,6 +350,10 @@ impl<S: Servers> Command<'_, S> {
             }
             if faults.ending.is_some() {
                 break;
+            }
+
+            if let Some(Step::Record(ledger)) = wave.first().map(|action| &action.step) {
+                self.recorded.clone_from(ledger);
             }
         }
 

@@ -82,6 +82,20 @@ impl Model {
         &self.0.fields.service
     }
 
+    /// Returns the model for another number of containers.
+    pub(crate) fn with_replicas(&self, replicas: usize) -> Self {
+        if self.definition().replicas() == replicas {
+            return self.clone();
+        }
+
+        let mut document = self.document().clone();
+        document["service"]["deploy"]["replicas"] = replicas.into();
+        if let Some(scale) = document["service"].get_mut("scale") {
+            *scale = replicas.into();
+        }
+        Self::parse(document).unwrap_or_else(|_| self.clone())
+    }
+
     pub(crate) fn essence(&self) -> &str {
         &self.0.essence
     }

@@ -279,16 +279,7 @@ fn describe(context: &Context<'_>, sources: &Sources, release: &mut Release, sha
 fn is_repeated(current: &Release, server: &Server<'_>, share: &Share) -> bool {
     match server.share_of(current) {
         Some(released) => released.is_equivalent(share),
-        None if current.is_behind_on(&server.machine) => true,
-        // If the record is lost, the containers tell.
-        None => share.managed().all(|(name, service)| {
-            let revision = share.revision(name);
-            server
-                .containers_of(name)
-                .filter(|container| container.revision == revision)
-                .count()
-                == service.definition().replicas()
-        }),
+        None => current.is_behind_on(&server.machine),
     }
 }
 

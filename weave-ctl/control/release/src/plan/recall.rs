@@ -12,6 +12,7 @@ use super::images::{Supplies, group_of};
 use super::output::Plan;
 use super::rollout::{Rollout, gets_release, record_servers};
 use crate::Services;
+use crate::container::ContainerState;
 use crate::goal::Destination;
 use crate::ledger::{FORMER, Release, ReleaseNumber, ServerRecord};
 use crate::refusal::Refusal;
@@ -148,16 +149,12 @@ fn stranded(
             .filter(|name| !share.services.contains_key(*name))
         {
             // A container whose version is known has been deployed since then.
-            let has_changed = server.containers_of(service).any(|container| {
-                container.is_unlisted
-                    || (container.revision.is_some() && server.version_of(container).is_some())
-            });
-
-            let has_moved = context
-                .servers
-                .iter()
-                .any(|other| other.runs(service) && !shares[other.index].places(service));
-            let has_changed = has_changed || (has_moved && !server.runs(service));
+            let mut containers = server.containers_of(service).peekable();
+            let has_changed = containers.peek().is_none()
+                || containers.any(|container| {
+                    container.is_unlisted
+                        || (container.revision.is_some() && server.version_of(container).is_some())
+                });
 
             if context.request.consent.keep.contains(service)
                 || (has_changed && direction == Direction::Undo)
@@ -320,7 +317,7 @@ pub(super) fn leave_alone(server: &Server<'_>, share: &mut Share, number: Releas
             server.containers_of(name).any(|container| {
                 container.revision.is_some()
                     && container.revision != share.revision(name)
-                    && (number == FORMER || container.state.is_running())
+                    && (number == FORMER || !container.state.is_stopped())
             })
         };
 
@@ -392,7 +389,18 @@ pub(super) fn add_what_runs(server: &Server<'_>, share: &mut Share, services: Se
     for name in services {
         match server.running_version(&name) {
             Some(version) => {
-                share.services.insert(name, version.clone());
+                // The share that matches the containers may be one with another number of them.
+                let listed = server.containers_of(&name).filter(|container| {
+                    !container.is_unlisted && container.state != ContainerState::Created
+                });
+                let model = version.model.with_replicas(listed.count().max(1));
+                share.services.insert(
+                    name,
+                    ServiceShare {
+                        model,
+                        ..version.clone()
+                    },
+                );
             }
             None => {
                 share.left_alone.insert(name);

@@ -87,13 +87,20 @@ impl Rollout<'_> {
 
         for ((server, share), changes) in context.servers.iter().zip(shares).zip(changes) {
             // Files may be written for a service whose containers stay.
-            let is_written = |root: &PathBuf| {
-                plan.waves.iter().flatten().any(|action| {
-    action.server == server.index && matches!(&action.step, Step::WriteFiles(update) if update.root == *root && update.has_new_content())
-})
-            };
+            let own_actions = plan
+                .waves
+                .iter()
+                .flatten()
+                .filter(|action| action.server == server.index);
+            let written: Vec<&PathBuf> = own_actions
+                .filter_map(|action| match &action.step {
+                    Step::WriteFiles(update) if update.has_new_content() => Some(&update.root),
+                    _ => None,
+                })
+                .collect();
             let changing = changes.iter().filter(|(_, own)| {
-                own.change != Change::Keep || own.service.files.keys().any(is_written)
+                own.change != Change::Keep
+                    || own.service.files.keys().any(|root| written.contains(&root))
             });
             let action = |step| Action::new(server.index, step, Reason::Bookkeeping);
 
