@@ -127,3 +127,35 @@ fn calm_scripts_are_repeatable_and_have_all_outcomes() {
     // Only `down` never fails.
     assert_eq!(outcomes.len(), 5, "{outcomes:?}");
 }
+
+/// A change of the generator gives these seeds other sequences. Then run 100,000, and list those that fail.
+#[test]
+fn rare_sequences_keep_the_rules() {
+    let seeds = [
+        (25_299, "a rollback follows an interrupted move"),
+        (54_624, "an anonymous volume loses its container"),
+        (57_186, "a move fails after an interrupted one"),
+        (62_835, "a service of unknown version has moved"),
+        (67_936, "two shares differ only in their replicas"),
+        (70_839, "a new replica fails under --keep"),
+        (
+            75_217,
+            "an interrupted upgrade is followed by a broken release",
+        ),
+        (88_399, "a service of unknown version is down"),
+        (94_162, "a share is lost while its containers change"),
+        (96_714, "the only share has another number of replicas"),
+        (97_720, "an old ledger is restored during a command"),
+    ];
+
+    for (seed, situation) in seeds {
+        let simulation = run(seed, Trace::kept());
+
+        assert_eq!(
+            simulation.oracle.violation(),
+            None,
+            "{situation}:\n{}",
+            simulation.trace
+        );
+    }
+}
