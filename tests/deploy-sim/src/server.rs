@@ -94,6 +94,8 @@ pub struct Server {
     /// Mounted directories that exist in the project's directory.
     pub roots: BTreeSet<PathBuf>,
     pub files: BTreeMap<PathBuf, File>,
+    /// Whether those belong to another user than the one who deploys.
+    pub has_other_owner: bool,
 
     pub records: Records,
     pub trees: Trees,

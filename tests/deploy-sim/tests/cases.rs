@@ -263,3 +263,21 @@ fn a_restore_keeps_an_image_that_another_tool_has_updated_but_not_the_broken_set
     let restored = shop.container("db");
     assert_eq!((restored.image, restored.config.flaw), (updated, None));
 }
+
+#[test]
+fn a_user_who_may_not_write_a_mount_can_deploy_all_else() {
+    let mut shop = Shop::deployed();
+    shop.0.world.servers[0].has_other_owner = true;
+
+    shop.0
+        .project
+        .files
+        .insert("conf/a".into(), "second".to_owned());
+    shop.run(UP).unwrap();
+
+    shop.0
+        .project
+        .files
+        .insert("site/a".into(), "second".to_owned());
+    assert!(matches!(shop.refusal(UP), Refusal::NotWritable { .. }));
+}

@@ -160,6 +160,8 @@ impl Server {
 
         for path in paths.iter().chain(scan.manifest.keys()) {
             scan.found.insert(path.clone(), self.found(path));
+            scan.unwritable
+                .extend(self.has_other_owner.then(|| path.clone()));
         }
         for (path, _) in self.files_in(root) {
             if !scan.found.contains_key(path) {

@@ -167,6 +167,9 @@ impl Oracle {
                     && self.may_have_data(service, |store| Some(store.0) == index_of(host))
             }
 
+            Refusal::NotWritable { host, .. } => {
+                holds_on(host, &|_, server| server.has_other_owner)
+            }
             Refusal::Conflict { host, paths, .. } => holds_on(host, &|index, server| {
                 let mut files = paths.iter().map(|path| server.files.get(path));
                 files.all(|file| {

@@ -94,6 +94,8 @@ pub(super) fn plan(context: &Context<'_>, removal: &Removal) -> Result<Plan, Ref
     } else {
         plan.waves = vec![stopping, erasing];
     }
+
+    plan.notes.extend(context.notes.take());
     Ok(plan)
 }
 
@@ -144,9 +146,16 @@ fn own_volumes(context: &Context<'_>, server: &Server<'_>, removal: &Removal) ->
         let is_known = own.peek().is_some()
             || (removal.services.is_empty() && removal.declared_volumes.contains_key(*volume));
 
-        is_known
-            && external.get(volume) != Some(&true)
-            && own.all(|(_, service)| concerns(removal, service))
+        let (leaving, staying): (Vec<_>, Vec<_>) =
+            own.partition(|(_, service)| concerns(removal, service));
+        if let Some((_, user)) = staying.first().filter(|_| !leaving.is_empty()) {
+            context.note(format!(
+                "NOTE: The volume {volume} stays on {}, because {user} uses it too.",
+                server.host
+            ));
+        }
+
+        is_known && external.get(volume) != Some(&true) && staying.is_empty()
     });
     named
         .chain(unnamed_volumes(server, removal).map(|(_, name, _)| name))
