@@ -78,6 +78,17 @@ impl Simulation {
             let image = server.image(reference).map(|image| server.describe(image));
             findings.images.insert(reference.clone(), image);
         }
+        for id in &query.listening {
+            let container = server
+                .containers
+                .iter()
+                .find(|container| container.id == *id);
+            let ports =
+                container.map(|container| container.describe(server, self.world.now).listening);
+            findings
+                .listening
+                .insert(id.clone(), ports.unwrap_or_default());
+        }
         for place in &query.presence {
             findings
                 .presence

@@ -129,6 +129,8 @@ impl Survey {
 pub struct Query {
     /// Names or IDs.
     pub images: BTreeSet<String>,
+    /// IDs of containers.
+    pub listening: BTreeSet<String>,
     pub presence: BTreeSet<DataPlace>,
     pub listings: BTreeSet<ContentHash>,
     /// Mounted paths, each with the paths below it that a release has.
@@ -159,6 +161,8 @@ pub struct NetworkQuery {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Findings {
     pub images: BTreeMap<String, Option<Image>>,
+    /// The ports that a survey leaves out of [`Container::listening`], because they are slow to read.
+    pub listening: BTreeMap<String, BTreeSet<u16>>,
     pub presence: Vec<(DataPlace, Presence)>,
     pub listings: BTreeMap<ContentHash, Option<Tree>>,
     pub scans: BTreeMap<PathBuf, Scan>,
@@ -178,6 +182,7 @@ pub struct Findings {
 impl Findings {
     pub fn extend(&mut self, other: Self) {
         self.images.extend(other.images);
+        self.listening.extend(other.listening);
         self.presence.extend(other.presence);
         self.listings.extend(other.listings);
         self.scans.extend(other.scans);

@@ -31,7 +31,7 @@ const FIRST_EPHEMERAL_PORT: u16 = 32768;
 /// Container of a Compose service.
 #[derive(Clone, Debug)]
 pub(crate) struct ServiceContainer {
-    /// What the planner gets to know, so far without the ports on which it listens.
+    /// The planner's view of the container, so far without the ports on which it listens.
     pub facts: Container,
     pub labels: BTreeMap<String, String>,
     pub mounts: Vec<Mount>,

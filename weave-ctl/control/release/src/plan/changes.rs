@@ -284,7 +284,7 @@ impl<'a> Comparison<'a> {
         let published = definition.target_ports();
 
         let mut ports = predecessor
-            .map(|container| container.listening.clone())
+            .and_then(|container| self.server.listening(container).cloned())
             .unwrap_or_default();
         if let Some(version) = predecessor.and_then(|container| self.server.version_of(container)) {
             ports = &ports - &(&version.definition().target_ports() - &published);

@@ -178,6 +178,13 @@ impl<'a> Server<'a> {
         .as_ref()
     }
 
+    pub fn listening(&self, container: &Container) -> Option<&'a BTreeSet<u16>> {
+        self.known(
+            |findings| findings.listening.get(&container.id),
+            |query| query.listening.insert(container.id.clone()),
+        )
+    }
+
     /// Returns the result of this command's pull or build of an image there.
     pub fn made(&self, name: &str) -> Option<Option<&'a Image>> {
         self.snapshot.made.get(name).map(Option::as_ref)

@@ -30,6 +30,16 @@ pub(super) async fn answer(agent: &Agent<'_>, query: Query) -> Result<Findings, 
         findings.images.insert(reference, image);
     }
 
+    if !query.listening.is_empty() {
+        let containers = engine::containers(agent.project).await?;
+
+        for id in query.listening {
+            let container = containers.iter().find(|container| container.facts.id == id);
+            let ports = container.map(|container| container.with_ports().listening);
+            findings.listening.insert(id, ports.unwrap_or_default());
+        }
+    }
+
     for place in query.presence {
         let presence = match &place {
             DataPlace::Volume(name) if !engine::has_volume(name).await? => Presence::Missing,

@@ -77,7 +77,7 @@ fn describe(agent: &Agent<'_>, container: &ServiceContainer) -> Container {
     Container {
         has_lost_files: sources.any(|source| matches!(source.try_exists(), Ok(false))),
         override_files: former::override_files(container),
-        ..container.with_ports()
+        ..container.facts.clone()
     }
 }
 
