@@ -14,6 +14,13 @@ impl DataGuard<'_> {
         let has_data = self
             .records_of(name)
             .any(|record| self.presence(record) == Presence::Data);
+        // A service that may leave its data goes where the release has it, and keeps only its image.
+        let direction = match self.direction {
+            Direction::Back if self.context.request.consent.new_volumes.contains(name) => {
+                Direction::Forward
+            }
+            direction => direction,
+        };
         let mut is_changed = false;
 
         for (server, share) in self
@@ -46,7 +53,7 @@ impl DataGuard<'_> {
 
             // Unless the service stays where it is, what counts is the data that it is about to open.
             let opened = wanted
-                .filter(|_| self.direction == Direction::Forward || !has_data)
+                .filter(|_| direction == Direction::Forward || !has_data)
                 .and_then(|wanted| {
                     let places = Mounts::of(server, wanted).local;
                     places.iter().find_map(|place| {
@@ -59,7 +66,7 @@ impl DataGuard<'_> {
                 .find_map(|record| record.image.clone())
                 .or_else(|| container.map(|container| server.image_of(container)));
 
-            let version = match (image, self.direction) {
+            let version = match (image, direction) {
                 (None, Direction::Back | Direction::Undo) if has_data => None,
                 (None, _) => continue,
                 (Some(image), Direction::Forward) => wanted.map(|wanted| ServiceShare {
