@@ -121,6 +121,10 @@ impl fmt::Display for Output {
 /// With [`Fatal`] if the program cannot be started or crashes. Also if it still runs after `limit`;
 /// then it is killed.
 pub fn run(command: &mut Command, limit: Duration) -> Result<Output> {
+    run_with_input(command, Stdio::null(), limit)
+}
+
+fn run_with_input(command: &mut Command, input: Stdio, limit: Duration) -> Result<Output> {
     let line = line(command);
     let (out, err) = (memory_file()?, memory_file()?);
 
@@ -128,7 +132,7 @@ pub fn run(command: &mut Command, limit: Duration) -> Result<Output> {
     // libraries.
     command.env_remove("LD_LIBRARY_PATH");
     command
-        .stdin(Stdio::null())
+        .stdin(input)
         .stdout(out.try_clone()?)
         .stderr(err.try_clone()?);
 
@@ -166,10 +170,11 @@ pub fn run_at_terminal(script: Command, line: &str) -> Result<Output> {
 /// As [`run_at_terminal`], with another time limit.
 pub fn run_at_terminal_within(mut script: Command, line: &str, limit: Duration) -> Result<Output> {
     script.env("SHELL", "/bin/sh").env("TERM", "dumb");
-    let output = run(
-        script.args(["--quiet", "--return", "--command", line, "/dev/null"]),
-        limit,
-    )?;
+    script.args(["--quiet", "--return", "--command", line, "/dev/null"]);
+
+    // Nobody types. At the end of its input, `script` would press Ctrl-D.
+    let (input, _keyboard) = io::pipe()?;
+    let output = run_with_input(&mut script, input.into(), limit)?;
     Ok(Output {
         stdout: output.stdout.replace('\r', ""),
         ..output

@@ -4,6 +4,7 @@
 //! up a project on one host, and deploys it to several.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use weave_client::shell;
 use weave_compose::deploy::{Consent, Target};
@@ -32,7 +33,7 @@ enum Action {
     /// Return to the release before the current one, or to another that is kept
     Rollback(RollbackArgs),
     /// List what was deployed, when, by whom, from which commit, and how it ended
-    Releases(TargetArgs),
+    Releases(ReleasesArgs),
     /// Remove the project's containers on all its hosts, and with --volumes its volumes and releases
     Down(DownArgs),
     /// List the containers of all hosts, and mark what differs from the release
@@ -114,6 +115,15 @@ struct RollbackArgs {
 }
 
 #[derive(Debug, clap::Args)]
+struct ReleasesArgs {
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    target: TargetArgs,
+}
+
+#[derive(Debug, clap::Args)]
 struct DownArgs {
     /// Remove only these services
     #[arg(value_name = "SERVICE")]
@@ -121,9 +131,9 @@ struct DownArgs {
     /// Also delete their volumes. For the whole project, also delete its releases, with their secrets
     #[arg(short, long)]
     volumes: bool,
-    /// Time that a container gets to stop
-    #[arg(short, long, value_name = "SECONDS")]
-    timeout: Option<u32>,
+    /// Time that a container gets to stop; a plain number is in seconds
+    #[arg(short, long, value_name = "DURATION", value_parser = stop_timeout)]
+    timeout: Option<Duration>,
     /// Also remove images, as 'docker compose down' does
     #[arg(long, value_name = "TYPE", value_parser = ["local", "all"])]
     rmi: Option<String>,
@@ -135,6 +145,12 @@ struct DownArgs {
     remove_orphans: bool,
     #[command(flatten)]
     target: TargetArgs,
+}
+
+fn stop_timeout(text: &str) -> Result<Duration, weave_config::InvalidDuration> {
+    text.parse()
+        .map(Duration::from_secs)
+        .or_else(|_| weave_config::duration(text))
 }
 
 /// The flags that lift a refusal which protects data.
@@ -312,9 +328,13 @@ pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
             )
             .await?
         }
-        Action::Releases(after) => deploy::releases(&before.followed_by(after)).await?,
+        Action::Releases(after) => {
+            deploy::releases(&before.followed_by(after.target), after.json).await?
+        }
         Action::Down(after) => {
-            let timeout = after.timeout.map(|seconds| format!("--timeout={seconds}"));
+            let timeout = after
+                .timeout
+                .map(|time| format!("--timeout={}", time.as_secs()));
             let request = deploy::DownRequest {
                 services: after.services.into_iter().collect(),
                 has_volumes: after.volumes,

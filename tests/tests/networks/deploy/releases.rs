@@ -47,6 +47,7 @@ rm page; refused '--downgrade db' rollback
 for command in stop down; do weave $command; refused '--keep db' rollback; done
 weave rollback --keep db; said 'except for db'; serves one; is "$(within h2 db 'echo $VERSION')" 2
 weave ps; said 'shop: release 1 of'
+weave releases --json; said '"is_current": true' '"ending": "undone"'
 weave releases; grep -E '^1 .* rollback .* succeeded +current' "$OUT"; grep -E '^6 .* failed, undone' "$OUT"
 
 release two; refused '--downgrade db' up

@@ -41,7 +41,10 @@ pub(crate) fn listed_container() -> Value {
 #[tokio::test]
 async fn only_the_engines_status_404_means_that_an_object_is_not_there() {
     let inspect = async |Path(name): Path<String>| match name.as_str() {
-        "there" => (StatusCode::OK, Json(json!({"Labels": null}))),
+        "there" => (
+            StatusCode::OK,
+            Json(json!({"Name": "there", "Labels": null})),
+        ),
         "odd" => (StatusCode::OK, Json(json!({}))),
         "gone" => (StatusCode::NOT_FOUND, Json(json!({"message": "gone"}))),
         _ => (StatusCode::BAD_GATEWAY, Json(json!({"message": "busy"}))),

@@ -54,17 +54,13 @@ impl Reached {
         hosts: &[String],
         is_dry_run: bool,
     ) -> Result<Self, Failure> {
-        let reached = Self::open(
-            project,
-            directory,
-            hosts,
-            if is_dry_run {
-                LockMode::None
-            } else {
-                LockMode::Try
-            },
-        )
-        .await?;
+        progress(&format!("Connecting to {}", join(hosts, ", ")));
+        let lock = if is_dry_run {
+            LockMode::None
+        } else {
+            LockMode::Try
+        };
+        let reached = Self::open(project, directory, hosts, lock).await?;
 
         reached.failure().map_or(Ok(reached), Err)
     }
@@ -85,8 +81,6 @@ impl Reached {
         hosts: &[String],
         lock: LockMode,
     ) -> Result<Self, Failure> {
-        progress(&format!("Connecting to {}", join(hosts, ", ")));
-
         let mut problems = BTreeMap::new();
         let mut opened = Vec::new();
         for (host, attempt) in hosts.iter().zip(connect(project, hosts, lock).await) {

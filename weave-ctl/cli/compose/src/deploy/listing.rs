@@ -1,8 +1,10 @@
 //! `weave compose ps` and `weave compose releases`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use serde::Serialize;
 use weave_client::output::out;
 use weave_release::container::{Container, ContainerState};
 use weave_release::ledger::{Ending, Ledger, LogEntry, Release, Verb};
@@ -16,8 +18,8 @@ use super::arguments::Arguments;
 use super::forward::{forward, look};
 use super::source::Outline;
 use super::target::Target;
-use crate::Outcome;
 use crate::project::quoted;
+use crate::{Failure, Outcome};
 
 /// Options of `ps` that leave the table as it is, because it always has all containers.
 const NEUTRAL_OPTIONS: [&str; 2] = ["-a", "--all"];
@@ -267,34 +269,62 @@ fn date(seconds: i64) -> String {
 ///
 /// # Errors
 /// If a server cannot be reached. What the others know is still listed.
-pub async fn releases(target: &Target) -> Outcome {
+pub async fn releases(target: &Target, as_json: bool) -> Outcome {
+    const HEADINGS: [&str; 7] = [
+        "RELEASE", "TIME", "COMMAND", "BY", "COMMIT", "RESULT", "KEPT",
+    ];
+
     let outline = Outline::read(&target.project).await?;
     let reached = look(target, &outline, &Arguments::default(), true).await?;
     let history = Snapshot::history(&reached.snapshots);
 
-    let mut marked = std::collections::BTreeSet::new();
-    let rows = history.log.iter().rev().map(|entry| {
+    // Of the entries about one release, only the latest is marked.
+    let mut marked = BTreeSet::new();
+    let listed = history.log.iter().rev().map(|entry| {
         let is_kept = entry.verb != Verb::Down
             && entry.ending != Ending::Undone
-            && history.kept(entry.number).is_some();
-        let kept = match history.current() {
-            _ if !is_kept || !marked.insert(entry.number) => "",
-            Some(current) if current.number == entry.number && !history.is_down => "current",
-            _ => "yes",
-        };
-        log_row(entry, kept)
+            && history.kept(entry.number).is_some()
+            && marked.insert(entry.number);
+        let is_latest = history
+            .current()
+            .is_some_and(|current| current.number == entry.number);
+
+        ListedEntry {
+            entry,
+            is_kept,
+            is_current: is_kept && is_latest && !history.is_down,
+        }
     });
 
-    out(&table::render(
-        [
-            "RELEASE", "TIME", "COMMAND", "BY", "COMMIT", "RESULT", "KEPT",
-        ],
-        rows,
-    ));
+    if as_json {
+        out(
+            &(serde_json::to_string_pretty(&Vec::from_iter(listed)).map_err(Failure::error)?
+                + "\n"),
+        );
+    } else {
+        out(&table::render(
+            HEADINGS,
+            listed.map(|listed| log_row(&listed)),
+        ));
+    }
     reached.failure().map_or(Ok(()), Err)
 }
 
-fn log_row(entry: &LogEntry, kept: &str) -> Row {
+#[derive(Serialize)]
+struct ListedEntry<'a> {
+    #[serde(flatten)]
+    entry: &'a LogEntry,
+    is_kept: bool,
+    is_current: bool,
+}
+
+fn log_row(listed: &ListedEntry<'_>) -> Row {
+    let entry = listed.entry;
+    let kept = match (listed.is_current, listed.is_kept) {
+        (true, _) => "current",
+        (false, true) => "yes",
+        (false, false) => "",
+    };
     let verb = match entry.verb {
         Verb::Up => "up",
         Verb::Rollback => "rollback",
