@@ -10,9 +10,9 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use crate::compose::{create_cluster, start_engines};
-use crate::engine::{Engine, compose_program, directory};
-use crate::lab::{Host, Lab};
+use crate::compose::{create_cluster, in_parallel};
+use crate::engine::{CONTAINERD_STORE, Engine, buildx_program, compose_program, directory};
+use crate::lab::{Host, Lab, target_dir};
 use crate::process::{self, LIMIT};
 
 /// Gets options, `--`, a host and a command. With `CUT`, the host gets only that many requests, and
@@ -22,7 +22,7 @@ while [ "$1" != -- ]; do shift; done
 host=$(dirname "$0")/$2
 shift 2
 [ -e "$host" ] || exit 255
-printf 'Welcome\nno line feed'
+[ "$1" = docker ] || printf 'Welcome\nno line feed'
 [ -z "$SENT" ] || { tee -a "$SENT" | "$host" "$*"; exit; }
 [ -n "$CUT" ] || exec "$host" "$*"
 
@@ -51,12 +51,21 @@ said() { for text; do grep -qF -- "$text" "$OUT"; done; }
 fails() { if "$@"; then return 1; fi; }
 # refused TEXT ARGUMENT…
 refused() { text=$1; shift; fails weave "$@"; said "$text" 'Nothing has changed'; }
+# compose VERSION MACHINE…: gives servers, or with "here" this machine, Compose 2.26, 2 or 5.
+compose() {
+    program=$TOOLS/compose-$1/bin/docker-compose; [ $1 != 2 ] || program=$TOOLS/docker-compose
+    shift; for machine; do $machine "ln -sf $program \$DOCKER_CONFIG/cli-plugins/"; done
+}
+here() { sh -c "$1"; }
 is() { [ "$(printf '%s ' $1)" = "$2 " ]; }
 
 # of HOST SERVICE: its running containers. within HOST SERVICE SCRIPT: runs in the first of them.
 of() { $1 "docker ps -q --filter label=com.docker.compose.project=${PROJECT:-shop} --filter label=com.docker.compose.service=$2"; }
 within() { echo "$3" | $1 "docker exec -i $(of $1 $2 | head -n 1) sh"; }
 "#;
+
+/// Option of dockerd for the image store that it had before containerd's.
+const CLASSIC_STORE: &str = "--feature=containerd-snapshotter=false";
 
 /// Machine on which a user works in the directory `shop`. The commands `h1`, `h2` and so on run a
 /// script on a server.
@@ -72,9 +81,38 @@ impl<'a> Workstation<'a> {
     /// # Errors
     /// If an engine or the cluster doesn't start.
     pub fn with_servers(lab: &'a Lab) -> Result<(Self, Vec<Engine<'a>>)> {
+        Self::with_engines(lab, Engine::start)
+    }
+
+    /// Like [`Self::with_servers`], but only the `named` servers have the containerd image store.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn with_containerd_store_on(
+        lab: &'a Lab,
+        named: &[&str],
+    ) -> Result<(Self, Vec<Engine<'a>>)> {
+        Self::with_engines(lab, |host| {
+            let has_store = named.contains(&host.name().as_str());
+            Engine::start_with_args(
+                host,
+                &[if has_store {
+                    CONTAINERD_STORE
+                } else {
+                    CLASSIC_STORE
+                }],
+            )
+        })
+    }
+
+    fn with_engines(
+        lab: &'a Lab,
+        start: impl Fn(&'a Host) -> Result<Engine<'a>> + Sync,
+    ) -> Result<(Self, Vec<Engine<'a>>)> {
         let count = lab.hosts().len();
         let host = lab.host(count)?;
-        let engines = start_engines(&lab.hosts()[..count - 1])?;
+        let engines = in_parallel(&lab.hosts()[..count - 1], start)?;
+        engines.iter().try_for_each(Engine::install_compose)?;
         create_cluster(host, &engines)?;
 
         let workstation = Self {
@@ -84,12 +122,9 @@ impl<'a> Workstation<'a> {
         for name in ["bin", "shop", "client/cli-plugins"] {
             fs::create_dir_all(workstation.directory.join(name))?;
         }
-        symlink(
-            compose_program()?,
-            workstation
-                .directory
-                .join("client/cli-plugins/docker-compose"),
-        )?;
+        let plugins = workstation.directory.join("client/cli-plugins");
+        symlink(compose_program()?, plugins.join("docker-compose"))?;
+        symlink(buildx_program(), plugins.join("docker-buildx"))?;
 
         workstation.install("ssh", SSH)?;
         for engine in &engines {
@@ -120,7 +155,11 @@ impl<'a> Workstation<'a> {
     /// If the host is gone.
     pub fn command(&self, script: &str) -> Result<Command> {
         let directory = self.directory.display();
-        let start = format!("PATH={directory}/bin:$PATH OUT={directory}/out; cd {directory}/shop");
+        let tools = target_dir().join("tools");
+        let start = format!(
+            "PATH={directory}/bin:$PATH OUT={directory}/out TOOLS={}; cd {directory}/shop",
+            tools.display()
+        );
 
         let mut command = self.host.command("sh")?;
         command.args(["-ec", &format!("{start}\n{FUNCTIONS}\n{script}")]);

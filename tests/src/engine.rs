@@ -463,6 +463,12 @@ pub fn compose_program() -> Result<PathBuf> {
     Ok(program)
 }
 
+/// Returns the program of buildx, which comes with [`compose_program`].
+#[must_use]
+pub fn buildx_program() -> PathBuf {
+    target_dir().join("tools/docker-buildx")
+}
+
 /// Returns all allocated addresses of a host with their owners, as JSON from the daemon.
 pub(crate) fn owned(host: &Host) -> Result<String> {
     netns::inside(host.netns(), || {

@@ -73,7 +73,7 @@ struct UpArgs {
     /// Deploy only these services and their dependencies
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
-    /// Build images even if none of their files has changed
+    /// Build images even if a server has one of the same name that somebody else has made
     #[arg(long)]
     build: bool,
     /// Check the hosts, and only show what would change

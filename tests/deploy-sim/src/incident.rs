@@ -70,6 +70,7 @@ impl Simulation {
             Incident::Prune => {
                 server.containers.retain(|own| own.is_up(world.now));
                 server.tags.clear();
+                server.build_cache.clear();
                 server.drop_dangling_images();
             }
             Incident::Replace(service) => self.replace_container(index, service),

@@ -66,7 +66,6 @@ pub struct Records {
     pub shares: BTreeMap<ReleaseNumber, Rc<Share>>,
     pub manifest: Manifest,
     pub installed: BTreeMap<PathBuf, Option<ContentHash>>,
-    pub builds: BTreeMap<String, String>,
     /// The commands of which the ledger's writer could know. Only the oracles read this.
     pub witnessed: Commands,
 }
@@ -82,6 +81,8 @@ pub struct Server {
     pub containers: Vec<Container>,
     pub images: BTreeSet<Artifact>,
     pub tags: BTreeMap<String, Artifact>,
+    /// The image that BuildKit makes again for each name and version of the sources.
+    pub build_cache: BTreeMap<(String, u32), Artifact>,
     /// Start of the IDs of images, which depends on the engine's image store.
     pub id_prefix: &'static str,
     /// The rows that containers have written into each volume.
@@ -177,6 +178,7 @@ impl Server {
         Image {
             id: self.id_of(image),
             identity: image.identity(),
+            content: image.identity(),
             is_built: image.build.is_some(),
             created: image.created(),
             digests: Vec::from_iter(image.digest()),

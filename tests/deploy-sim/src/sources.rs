@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
-use weave_release::goal::{Checkout, ImageSource, PullPolicy, Recipe, Settings, Sources};
+use weave_release::goal::{Checkout, ImageSource, PullPolicy, Settings, Sources};
 use weave_release::ledger::Ledger;
 use weave_release::model::Model;
 use weave_release::origin::Commit;
@@ -14,11 +14,6 @@ use weave_release::tree::{Access, ContentHash, Tree, TreeEntry};
 use crate::config::Config;
 use crate::project::{NAME, Project, Service};
 use crate::server::host_name;
-
-/// Returns what stands for the hash of a build's inputs.
-pub fn inputs(image: &str, version: u32) -> String {
-    format!("{image}+{version}")
-}
 
 pub fn model_of(config: &Config, replicas: usize) -> Model {
     Model::parse(config.document(replicas))
@@ -83,10 +78,7 @@ impl Project {
             .entry(config.image.clone())
             .or_insert_with(|| ImageSource {
                 pull_policy: PullPolicy::Unspecified,
-                recipe: service.build.map(|version| Recipe {
-                    inputs: inputs(&config.image, version),
-                    ..Recipe::default()
-                }),
+                is_buildable: service.build.is_some(),
             });
         if service.pulls_always && service.build.is_none() {
             source.pull_policy = PullPolicy::Always;

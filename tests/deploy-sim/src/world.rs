@@ -69,12 +69,16 @@ impl World {
 
     pub(crate) fn build(&mut self, server: usize, name: &str, version: u32) -> Artifact {
         let time = self.now.cast_signed() + self.servers[server].skew;
-
-        Artifact {
+        let fresh = Artifact {
             repository: name.to_owned(),
             version,
             build: Some((time, self.next_serial())),
-        }
+        };
+
+        let cached = self.servers[server]
+            .build_cache
+            .entry((name.to_owned(), version));
+        cached.or_insert(fresh).clone()
     }
 
     /// Returns a container that its server doesn't have yet, and creates its volume or its directory.

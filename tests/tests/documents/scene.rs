@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use weave_tests::compose::in_parallel;
-use weave_tests::engine::compose_program;
+use weave_tests::engine::{buildx_program, compose_program};
 use weave_tests::lab::{HostPlacement, Lab, netns, repository, target_dir};
 use weave_tests::name_server::NameServer;
 use weave_tests::process::{self, BackgroundProcess, LIMIT};
@@ -142,7 +142,9 @@ impl<'a> Scene<'a> {
     }
 
     pub(crate) fn install_compose(&self) -> Result<()> {
-        self.copy(compose_program()?, "/usr/local/lib/docker/cli-plugins")
+        [compose_program()?, buildx_program()]
+            .iter()
+            .try_for_each(|plugin| self.copy(plugin, "/usr/local/lib/docker/cli-plugins"))
     }
 
     /// Gives the first host the image `traefik`.

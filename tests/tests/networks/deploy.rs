@@ -3,10 +3,12 @@
 //!
 //! The tests are shell scripts, with the functions of [`weave_tests::deploy`].
 
+mod builds;
 mod data;
 mod files;
 mod images;
 mod judge;
+mod keys;
 mod meddling;
 mod model;
 mod recovery;

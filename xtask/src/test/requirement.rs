@@ -29,6 +29,8 @@ pub enum Requirement {
     Helm,
     Cnitool,
     Compose2,
+    OtherComposes,
+    Docker28,
     Dpkg,
     LegacyIptables,
     MeshLibrary,
@@ -44,7 +46,7 @@ pub enum Requirement {
 }
 
 impl Requirement {
-    const ALL: [Self; 23] = [
+    const ALL: [Self; 25] = [
         Self::Root,
         Self::Bpf,
         Self::Esp,
@@ -56,6 +58,8 @@ impl Requirement {
         Self::Helm,
         Self::Cnitool,
         Self::Compose2,
+        Self::OtherComposes,
+        Self::Docker28,
         Self::Dpkg,
         Self::LegacyIptables,
         Self::MeshLibrary,
@@ -103,6 +107,8 @@ impl Requirement {
             Self::Helm => "Helm",
             Self::Cnitool => "cnitool",
             Self::Compose2 => "Compose 2",
+            Self::OtherComposes => "other versions of Compose",
+            Self::Docker28 => "Docker 28",
             Self::Dpkg => "dpkg",
             Self::LegacyIptables => "iptables-legacy",
             Self::MeshLibrary => "Weave Net's mesh library",
@@ -124,14 +130,14 @@ impl Requirement {
     }
 
     /// Returns whether even a strict run may skip tests for lack of this: it depends on the kernel,
-    /// or on a long build that has its own stage. The setup should have provided anything else.
+    /// the engine, or a long build that has its own stage. The setup should have provided anything else.
     pub fn may_be_missing(self) -> bool {
         let depends_on_kernel = self.is_datapath()
             || matches!(
                 self,
                 Self::Ipvs | Self::ReferenceKernel | Self::LegacyIptables
             );
-        depends_on_kernel || self.build().is_some()
+        depends_on_kernel || self == Self::Docker28 || self.build().is_some()
     }
 
     /// Returns the long build that meets this requirement. Its tests run only by name, each as a
@@ -169,7 +175,10 @@ impl Requirement {
             Self::Kubernetes => &exists_in_target("kubernetes"),
             Self::Helm => &exists_in_target("kubernetes/helm"),
             Self::Cnitool => &exists_in_target("tools/cnitool"),
-            Self::Compose2 => &exists_in_target(docker::COMPOSE),
+            Self::Compose2 => &docker::PLUGINS.map(exists_in_target).join(" && "),
+            Self::OtherComposes => &docker::OTHER_COMPOSES
+                .map(|version| exists_in_target(&docker::other_compose(version)))
+                .join(" && "),
             Self::ProvisioningTools => &exists_in_target(bundle::PROVISIONING.path),
             Self::ServerPrograms => &exists_in_target(bundle::SERVERS.path),
             Self::Schemathesis => &exists_in_target("tools/schemathesis/bin/schemathesis"),
@@ -177,6 +186,10 @@ impl Requirement {
             Self::WholeMachines => &exists_in_target(servers::DIRECTORY),
             Self::PreviousRelease => &exists_in_target(previous::PACKAGE),
             Self::CargoInstallation => &exists_in_target(cargo_install::PROGRAM),
+            Self::Docker28 => &format!(
+                r"{} --version | grep -E 'version (2[89]|[3-9].)\.'",
+                quote(&docker::selected_engine().to_string_lossy())
+            ),
             Self::Dpkg => "test -e /var/lib/dpkg/status",
             Self::LegacyIptables => "iptables-legacy -t nat -S && ip6tables-legacy -t nat -S",
             Self::MeshLibrary => {
@@ -206,11 +219,12 @@ impl Requirement {
             Self::Kubernetes => "cargo xtask test kubernetes",
             Self::Helm => "cargo xtask setup --kubernetes=conda-forge",
             Self::Schemathesis => "run the tests with access to PyPI",
-            Self::Traefik => "install micromamba",
+            Self::Traefik | Self::OtherComposes => "install micromamba",
             Self::WholeMachines => "cargo xtask qualify debian-12 debian-13",
             Self::PreviousRelease => "cargo xtask test rolling_upgrade",
             Self::CargoInstallation => "cargo xtask qualify cargo-install",
-            Self::Compose2 => "install Docker's Compose plugin",
+            Self::Compose2 => "install Docker's plugins Compose and buildx",
+            Self::Docker28 => "set WEAVE_LAB_DOCKER=forky",
             Self::Promtool => "install Prometheus",
             Self::LegacyIptables => "use a kernel with CONFIG_IP_NF_IPTABLES_LEGACY",
             Self::Cnitool

@@ -40,7 +40,6 @@ impl Simulation {
             edited_snapshots: BTreeMap::new(),
             is_disk_full: server.is_disk_full && !server.is_reserve_free,
             installed: records.installed.clone(),
-            builds: records.builds.clone(),
         }
     }
 

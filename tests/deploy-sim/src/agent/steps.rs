@@ -16,7 +16,6 @@ use crate::container::Place;
 use crate::project::NAME;
 use crate::registry::Artifact;
 use crate::server::{File, Network, Server};
-use crate::sources::inputs;
 use crate::world::Effect;
 
 impl Session<'_> {
@@ -91,8 +90,7 @@ impl Session<'_> {
                 server.is_reserve_free = true;
             }
 
-            Step::NameImage { .. }
-            | Step::Acknowledge(_)
+            Step::Acknowledge(_)
             | Step::RestoreSnapshot(_)
             | Step::Rename { .. }
             | Step::PrepareRun { .. } => panic!("no modelled project needs {step:?}"),
@@ -154,13 +152,6 @@ impl Session<'_> {
             if let Some(name) = name {
                 server.add_image(&image, name.clone());
                 made.insert(name.clone(), Some(server.describe(&image)));
-            }
-            if let Some(name) = name.filter(|_| image.build.is_some()) {
-                let id = server.id_of(&image);
-                server
-                    .records
-                    .builds
-                    .insert(inputs(name, image.version), id);
             }
         }
         Ok(made)

@@ -144,9 +144,16 @@ impl Oracle {
         });
         let mut sharers = project.services.values();
         let is_renewed = match service.build {
-            // Only a record says from which sources an image was built.
+            // Only the cache of the server that has built an image makes it again, and only a record names that.
             Some(version) => {
-                version != first.image.version
+                let key = (image_name.clone(), version);
+                let mut builders = service
+                    .hosts
+                    .iter()
+                    .filter(|host| command.members.contains(host));
+
+                !builders
+                    .any(|host| world.servers[*host].build_cache.get(&key) == Some(&first.image))
                     || !own
                         .iter()
                         .all(|(server, container)| has_share(world, *server, container))
@@ -221,8 +228,8 @@ fn has_share(world: &World, server: usize, container: &Container) -> bool {
     container.revision.is_some()
         && shares.any(|(number, share)| {
             let image = share.services.get(&container.service).map(|own| &own.image);
-            let has_inputs = container.image.build.is_none()
-                || image.is_some_and(|image| image.inputs.is_some());
+            let has_builder = container.image.build.is_none()
+                || image.is_some_and(|image| image.builder.is_some());
 
             // A version from before a takeover knows nothing of the files.
             let files = share
@@ -231,7 +238,7 @@ fn has_share(world: &World, server: usize, container: &Container) -> bool {
                 .map(|own| own.files.len());
 
             *number != FORMER
-                && has_inputs
+                && has_builder
                 && files == Some(container.config.mounts().count())
                 && share.revision(&container.service) == container.revision
         })

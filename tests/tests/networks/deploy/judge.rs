@@ -1,5 +1,5 @@
 //! Plain Compose as the judge: generated projects go through the same edits on one engine with
-//! Compose, and on two with weave.
+//! the deploying machine's Compose, and on two with weave.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,19 +28,28 @@ const WORDS: [&str; 5] = [
 /// Prints a line for each container of the project `$1` on the hosts that follow: its service, its
 /// ID, and all that it was given.
 const OBSERVE: &str = r#"
+SETTINGS='{{with .HostConfig}}{{json .Ulimits}} {{.MemorySwap}} {{json .Devices}} {{.ExtraHosts}} {{.Tmpfs}} {{.Sysctls}} {{.GroupAdd}}{{end}}'
 observe() {
     name=$1; shift
     for host; do $host "docker ps -q --filter label=com.docker.compose.project=$name | while read id; do
         echo \$(docker inspect -f '{{index .Config.Labels \"com.docker.compose.service\"}}' \$id) \$id \$(
-            docker inspect -f '{{.Config.Image}} {{json .Config.Cmd}}' \$id; docker exec -i \$id sh <$PWD/../look)
+            docker inspect -f '{{json .Config.Cmd}} $SETTINGS' \$id; docker exec -i \$id sh <$PWD/../look)
     done"; done
 }
 "#;
 const LOOK: &str = r#"
 env | grep -v -e ^HOSTNAME= -e ^_= | sort
-find /built /mounted /run/secrets /config 2>/dev/null | sort | while read path; do
+find /built /mounted /run/secrets /config /hooked 2>/dev/null | sort | while read path; do
     stat -c '%N %F' "$path"; [ -L "$path" ] || [ -d "$path" ] || { stat -c %a "$path"; cat "$path"; }
 done
+"#;
+
+const STAGED: &str = r#"
+FROM box AS wanted
+ARG TEXT
+COPY --from=more . /built
+RUN --network=none --mount=type=secret,id=token echo "$TEXT" | busybox cat - /run/secrets/token >/built/text
+FROM missing
 "#;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -62,9 +71,14 @@ enum Input {
     Secret,
     InlineConfig,
     Build,
+    /// A build with arguments, a target, a secret and a further context.
+    StagedBuild,
+    Limits,
+    HostSettings,
+    Hook,
 }
 
-const INPUTS: [Input; 8] = {
+const INPUTS: [Input; 12] = {
     use Input::*;
     [
         DotEnv,
@@ -75,6 +89,10 @@ const INPUTS: [Input; 8] = {
         Secret,
         InlineConfig,
         Build,
+        StagedBuild,
+        Limits,
+        HostSettings,
+        Hook,
     ]
 };
 
@@ -172,16 +190,56 @@ impl Project {
                 Input::Directory => add("volumes", json!("./site:/mounted/site:ro")),
                 Input::ParentFile => add("volumes", json!("../parent.conf:/mounted/parent:ro")),
                 Input::Secret => add("secrets", json!("key")),
-                Input::InlineConfig => add("configs", json!("config")),
-                Input::Build => {}
+                Input::InlineConfig => add("configs", json!({"source": "config", "mode": 0o440})),
+                _ => {}
             }
         }
 
-        if service.inputs.contains(&Input::Build) {
+        for (key, value) in service
+            .inputs
+            .iter()
+            .flat_map(|input| self.keys_for(*input))
+        {
+            definition[key] = value;
+        }
+        if !definition["build"].is_null() {
             definition["image"] = json!(format!("built-{}", service.argument));
-            definition["build"] = json!("image");
         }
         definition
+    }
+
+    /// Returns the keys of a service that an input has to itself.
+    fn keys_for(&self, input: Input) -> Vec<(&'static str, Value)> {
+        let version = self.versions[&input];
+        let text = self.text(input).replace('$', "$$");
+
+        match input {
+            Input::Build => vec![("build", json!("image"))],
+            Input::StagedBuild => vec![(
+                "build",
+                json!({"context": "staged", "target": "wanted", "args": {"TEXT": text}, "secrets": ["token"], "additional_contexts": {"more": "more"}}),
+            )],
+            Input::Limits => vec![
+                ("ulimits", json!({"core": {"soft": 0, "hard": version}})),
+                ("mem_limit", json!("1g")),
+                ("memswap_limit", json!(-1)),
+            ],
+            Input::HostSettings => vec![
+                (
+                    "devices",
+                    json!([format!("/dev/null:/dev/null{version}:rw")]),
+                ),
+                ("extra_hosts", json!(["other:192.0.2.9"])),
+                ("group_add", json!([version])),
+                ("sysctls", json!({"kernel.msgmax": 9000 + version})),
+                ("tmpfs", json!(["/scratch:size=1m"])),
+            ],
+            Input::Hook => vec![(
+                "post_start",
+                json!([{"command": ["sh", "-c", "echo \"$$TEXT\" >/hooked"], "environment": {"TEXT": text}}]),
+            )],
+            _ => Vec::new(),
+        }
     }
 
     fn write(&self, directory: &Path) -> Result<()> {
@@ -197,12 +255,17 @@ impl Project {
 
         let model = json!({
             "services": services,
-            "secrets": {"key": {"file": "key"}},
+            "secrets": {"key": {"file": "key"}, "token": {"file": "more/token"}},
             "configs": {"config": {"content": self.text(Input::InlineConfig).replace('$', "$$")}},
             "x-weave": {"hosts": hosts},
         });
 
+        for name in ["staged", "more"] {
+            fs::create_dir_all(directory.join(name))?;
+        }
         for (name, text) in [
+            ("staged/Dockerfile", STAGED.to_owned()),
+            ("more/token", "token".to_owned()),
             ("compose.yaml", model.to_string()),
             (
                 ".env",
@@ -285,11 +348,12 @@ fn compare(workstation: &Workstation<'_>, seed: u64, steps: usize) -> Result<()>
 
         // Compose has to be told to notice changed files.
         workstation.run(&format!(
-            r#"h1 "cd $PWD; FROM_SHELL=\$(cat ../shell) docker compose -p judge up -d --build --force-recreate --remove-orphans"
-            FROM_SHELL=$(cat ../shell) weave -p seed{seed} up"#
+            r#"export FROM_SHELL="$(cat ../shell)"
+            DOCKER_HOST=$(h3 'echo $DOCKER_HOST') docker compose -p judge up -d --build --force-recreate --remove-orphans
+            weave -p seed{seed} up"#
         ))?;
 
-        let expected = observe(workstation, "judge h1")?;
+        let expected = observe(workstation, "judge h3")?;
         let found = observe(workstation, &format!("seed{seed} h1 h2"))?;
         let given = |containers: &[Observed]| -> Vec<_> {
             containers
@@ -330,12 +394,18 @@ fn compare(workstation: &Workstation<'_>, seed: u64, steps: usize) -> Result<()>
         .map(drop)
 }
 
-fn run(name: &str, seeds: Range<u64>, steps: usize) {
-    Plan::mesh(3).test(name, |lab| {
-        let (workstation, _engines) = Workstation::with_servers(lab)?;
+/// `preparation` is a script that chooses the versions of Compose.
+fn run(name: &str, preparation: &str, containerd_stores: &[&str], seeds: Range<u64>, steps: usize) {
+    Plan::mesh(4).test(name, |lab| {
+        let (workstation, _engines) = match containerd_stores {
+            [] => Workstation::with_servers(lab)?,
+            named => Workstation::with_containerd_store_on(lab, named)?,
+        };
         fs::write(workstation.directory().join("look"), LOOK)?;
         // The judge has one engine, on which a name means one image.
-        workstation.run("h1 'docker save box' | h2 'docker load'")?;
+        workstation.run(&format!(
+            "{preparation}\nh1 'docker save box' | h2 'docker load'"
+        ))?;
 
         seeds
             .clone()
@@ -346,11 +416,17 @@ fn run(name: &str, seeds: Range<u64>, steps: usize) {
 #[test]
 #[ignore = "needs root, Compose 2"]
 fn a_project_runs_as_with_compose_through_its_edits() {
-    run("deploy-judge", 1..2, 4);
+    run("deploy-judge", "", &[], 1..2, 4);
 }
 
 #[test]
-#[ignore = "needs root, Compose 2"]
-fn more_projects_run_as_with_compose() {
-    run("deploy-judges", 2..5, 6);
+#[ignore = "needs root, Compose 2, other versions of Compose, Docker 28"]
+fn projects_of_compose_5_run_the_same_on_servers_with_2() {
+    run("deploy-judge-5-2", "compose 5 here", &["h1"], 2..4, 5);
+}
+
+#[test]
+#[ignore = "needs root, Compose 2, other versions of Compose, Docker 28"]
+fn projects_of_compose_2_run_the_same_on_servers_with_5() {
+    run("deploy-judge-2-5", "compose 5 h1 h2", &["h2"], 4..6, 5);
 }

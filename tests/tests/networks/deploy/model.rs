@@ -140,3 +140,45 @@ refused 'not in the same cluster' up
         ],
     );
 }
+
+#[test]
+#[ignore = "needs root, Compose 2"]
+fn hooks_optional_dependencies_bound_volumes_and_exit_statuses_are_composes() {
+    story(
+        "deploy-hooks",
+        &[
+            r#"
+release() { project <<END
+x-hooks: &hooks
+  <<: *box
+  labels: [weave.volumes=ignore]
+  volumes: ['data:/data']
+  pre_stop: [{command: [sh, -c, 'echo \$\$NAME \$\$FROM >>/data/stopped'], environment: {FROM: release$1}}]
+services:
+  db: {<<: *box, environment: [RELEASE=$1]}
+  warm: {image: box, command: busybox false}
+  web:
+    <<: *hooks
+    environment: [NAME=web]
+    pre_stop: [{command: [sh, -c, 'echo web >>/data/stopped']}]
+    depends_on:
+      db: {condition: service_started, restart: true}
+      warm: {condition: service_completed_successfully, required: false}
+  api: {<<: *hooks, environment: [NAME=api], deploy: {update_config: {order: start-first, monitor: 1s}}}
+volumes: {data: {driver: local, driver_opts: {type: none, o: bind, device: ./data}}}
+x-weave: {hosts: {h1: [api, db, warm, web]}}
+END
+    commit; weave up; }
+mkdir data; echo row >data/rows
+release 1; said 'warm has exited with status 1'; is "$(within h1 web 'cat /data/rows')" row
+echo edited >data/rows; release 2; is "$(within h1 web 'cat /data/rows; sort /data/stopped')" 'edited api release1 web'
+"#,
+            r#"
+for verb in 'exec -T' 'run --rm -T --no-deps'; do
+    for code in 1 127 255; do fails weave $verb db sh -c "exit $code"; is $status $code; fails said connection; done
+done
+status=0; script -qec "weave-ctl compose exec db sh -c 'exit 255'" "$OUT" </dev/null || status=$?; is $status 255; fails said connection
+"#,
+        ],
+    );
+}

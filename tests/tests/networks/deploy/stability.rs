@@ -26,6 +26,7 @@ release 1; commit; weave up; said 'After a reboot, these stay down: db, web'
 before=$(h1 'docker ps -q')
 
 (umask 002; git clone -q . ../ci/shop); cd ../ci/shop; chown -R 1001:1001 .
+chmod -R g-w web # A build copies modes into its image.
 HOME=$PWD/..; git config --global safe.directory '*'
 weave up; is "$(h1 'docker ps -q')" "$(echo $before)"
 "#,

@@ -18,7 +18,8 @@ use crate::{Failure, ProjectSelection, TIMEOUT, render};
 /// Options of `config` that select the services of all profiles.
 pub(crate) const ALL_PROFILES: [&str; 2] = ["--profile", "*"];
 /// Options of `config` for a model that can be parsed.
-pub(crate) const AS_JSON: [&str; 2] = ["--format", "json"];
+pub(crate) const AS_JSON: [&str; 2] = ["--format", JSON];
+const JSON: &str = "json";
 
 /// Ways to invoke Compose, in order of preference: the program and its subcommand, if any.
 const PROGRAMS: [(&str, Option<&str>); 2] = [("docker", Some("compose")), ("docker-compose", None)];
@@ -31,6 +32,12 @@ pub(crate) struct Compose {
     pub selection: ProjectSelection,
     /// Variables that replace those of this process.
     pub environment: Vec<(String, OsString)>,
+}
+
+impl Default for Compose {
+    fn default() -> Self {
+        Self::plugin(&ProjectSelection::default())
+    }
 }
 
 /// What a successful command has printed.
@@ -58,23 +65,19 @@ impl Compose {
 
     pub async fn find(selection: &ProjectSelection) -> Result<Self, Failure> {
         for (program, subcommand) in PROGRAMS {
-            let mut command = Command::new(program);
-            command.args(subcommand).args(["version", "--short"]);
+            let compose = Self {
+                program,
+                subcommand,
+                ..Self::plugin(selection)
+            };
 
-            match output(command).await {
-                Ok(version) if version.text.starts_with("1.") => {
+            match compose.version().await {
+                Ok(version) if version.starts_with("1.") => {
                     bail!(
-                        "weave doesn't support Compose {}. Install Compose 2.24.4 or later.",
-                        version.text.trim()
+                        "weave doesn't support Compose {version}. Install Compose 2.24.4 or later."
                     );
                 }
-                Ok(_) => {
-                    return Ok(Self {
-                        program,
-                        subcommand,
-                        ..Self::plugin(selection)
-                    });
-                }
+                Ok(_) => return Ok(compose),
                 Err(_) => {}
             }
         }
@@ -82,6 +85,13 @@ impl Compose {
         Err(failure!(
             "Neither 'docker compose' nor 'docker-compose' works on this machine. Install Docker Compose."
         ))
+    }
+
+    pub async fn version(&self) -> Result<String, Failure> {
+        let mut command = self.bare_command();
+        command.args(["version", "--short"]);
+
+        Ok(output(command).await?.text.trim().to_owned())
     }
 
     /// Returns the command line that precedes a Compose subcommand, with `-f` for each of `files`.
@@ -151,16 +161,31 @@ impl Compose {
         self.config(&all, &ALL_PROFILES, &options).await
     }
 
+    /// Runs `config`. A model in JSON lacks `build.ssh` if that has a key, because Compose fails to print it.
     pub async fn config(
         &self,
         files: &[PathBuf],
         profiles: &[&str],
         options: &[&str],
     ) -> Result<CommandOutput, Failure> {
-        let mut command = self.command(files);
-        command.args(profiles).arg("config").args(options);
+        let config = async |files: &[PathBuf], options: &[&str]| {
+            let mut command = self.command(files);
+            command.args(profiles).arg("config").args(options);
+            output(command).await
+        };
 
-        output(command).await
+        let failure = match config(files, options).await {
+            Err(failure) if options.contains(&JSON) => failure,
+            result => return result,
+        };
+
+        let as_yaml: Vec<&str> = options
+            .iter()
+            .map(|option| if *option == JSON { "yaml" } else { option })
+            .collect();
+        let model = config(files, &as_yaml).await.map_err(|_| failure.clone())?;
+        let extra = draft(&without_ssh_keys(&model.text).ok_or(failure)?)?;
+        config(&[files, &[extra.path().to_owned()]].concat(), options).await
     }
 
     /// Returns those of the variables `names` that are set for the project in `files`.
@@ -172,7 +197,7 @@ impl Compose {
         let probe = variable_probe(names)?;
         let all = [files, &[probe.path().to_owned()]].concat();
 
-        probed_variables(self.command(&all)).await
+        probed_variables(&self.config(&all, &[], &PROBE_OPTIONS).await?)
     }
 
     /// Like [`Self::variables`], for when the project's files aren't known yet.
@@ -189,10 +214,26 @@ impl Compose {
             command.arg("--env-file").arg(file);
         }
 
-        probed_variables(command).await
+        command.arg("config").args(PROBE_OPTIONS);
+        probed_variables(&output(command).await?)
     }
 }
 
+/// Returns a Compose file that removes `build.ssh` from the services of a model in YAML.
+fn without_ssh_keys(model: &str) -> Option<String> {
+    let model: Value = serde_saphyr::from_str(model).ok()?;
+    let with_keys = model["services"]
+        .as_object()?
+        .iter()
+        .filter(|(_, service)| service["build"]["ssh"].is_array());
+
+    let lines: String = with_keys
+        .map(|(name, _)| format!("  {}: {{build: {{ssh: !reset []}}}}\n", json!(name)))
+        .collect();
+    (!lines.is_empty()).then(|| format!("services:\n{lines}"))
+}
+
+const PROBE_OPTIONS: [&str; 3] = ["--no-consistency", "--format", JSON];
 /// Key under which Compose reports the values of variables.
 const PROBE_KEY: &str = "x-weave-variables";
 
@@ -207,10 +248,8 @@ fn variable_probe<'a>(names: impl IntoIterator<Item = &'a str>) -> Result<NamedT
     draft(&json!({PROBE_KEY: references}).to_string())
 }
 
-async fn probed_variables(mut command: Command) -> Result<BTreeMap<String, String>, Failure> {
-    command.args(["config", "--no-consistency"]).args(AS_JSON);
-    let model: Value =
-        serde_json::from_str(&output(command).await?.text).map_err(Failure::error)?;
+fn probed_variables(printed: &CommandOutput) -> Result<BTreeMap<String, String>, Failure> {
+    let model: Value = serde_json::from_str(&printed.text).map_err(Failure::error)?;
 
     let probed = model[PROBE_KEY].as_object().into_iter().flatten();
     Ok(probed

@@ -36,7 +36,6 @@ pub(crate) struct Project {
 pub(crate) struct Service {
     pub image: String,
     pub build: Option<Value>,
-    pub pull_policy: Option<String>,
     /// Set if the service is a program that Compose runs, and has no container.
     pub provider: Option<Value>,
     pub container_name: String,
@@ -243,6 +242,21 @@ impl Project {
             .filter_map(|service| service.depends_on.get(name));
 
         dependencies.any(|dependency| dependency.condition == StartCondition::Completed)
+    }
+
+    /// Returns whether services wait for this one, but all of them start even if it fails.
+    pub fn is_optional(&self, name: &str) -> bool {
+        let waiting = self.services.iter().filter(|(_, service)| {
+            service
+                .depends_on
+                .get(name)
+                .is_some_and(|dependency| dependency.condition != StartCondition::Started)
+        });
+        let mut edges = waiting
+            .map(|(other, _)| &self.document["services"][other]["depends_on"][name])
+            .peekable();
+
+        edges.peek().is_some() && edges.all(|edge| edge["required"] == false)
     }
 
     /// Returns the names by which the services can be looked up.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use crate::Services;
 use crate::ledger::{Ending, Release, ReleaseNumber};
@@ -90,7 +91,7 @@ pub struct Sources {
     pub selection: Option<Services>,
     /// Where each image comes from, by its name.
     pub images: BTreeMap<String, ImageSource>,
-    /// Whether to build images even if none of their files has changed.
+    /// Whether to build images even if somebody else has made one of their names.
     pub rebuilds: bool,
     pub listings: BTreeMap<ContentHash, Tree>,
     pub checkout: Checkout,
@@ -99,8 +100,8 @@ pub struct Sources {
 #[derive(Clone, Debug, Default)]
 pub struct ImageSource {
     pub pull_policy: PullPolicy,
-    /// `None` unless the project builds the image.
-    pub recipe: Option<Recipe>,
+    /// Whether a service of the project says how to build it.
+    pub is_buildable: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -109,19 +110,10 @@ pub enum PullPolicy {
     #[default]
     Unspecified,
     Missing,
+    /// Like `Always` if the name was last pulled this long ago, and otherwise like `Missing`.
+    Every(Duration),
     Always,
     Build,
-}
-
-/// What the planner needs to know of a build.
-#[derive(Clone, Debug, Default)]
-pub struct Recipe {
-    /// Hash of all inputs that weave can see. An image that was built from the same is used again.
-    pub inputs: String,
-    /// Whether the build has other inputs, or asks to be repeated.
-    pub is_always_run: bool,
-    /// Images that it starts from, and that the project builds too.
-    pub prerequisites: BTreeSet<String>,
 }
 
 /// Facts about the directory from which a project is deployed.

@@ -60,6 +60,8 @@ pub struct Expectation {
     pub pause: Duration,
     /// Whether it has run since before the command, and so needs no probation unless it has crashed.
     pub is_established: bool,
+    /// Whether a failure only ends the wait.
+    pub may_fail: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]

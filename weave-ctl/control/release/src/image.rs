@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::data::MachineId;
 use crate::text::checksum;
 
 const KEPT_REPOSITORY: &str = "weave-release";
@@ -22,8 +23,12 @@ pub struct Image {
     pub name: String,
     /// Whether Compose has built it. In a release: whether the project has.
     pub is_built: bool,
-    /// Hash of the inputs from which the project has built it.
-    pub inputs: Option<String>,
+    /// The server on which the project has built it, and which so has the build's cache.
+    pub builder: Option<MachineId>,
+    /// Like the identity, but without the labels in which Compose notes its version and the service.
+    pub content: String,
+    /// Such as `amd64` or `arm/v7`.
+    pub architecture: String,
     /// Time of the build, in seconds since 1970.
     pub created: i64,
     /// References of the form `NAME@DIGEST` by which a registry has had it.
@@ -33,15 +38,7 @@ pub struct Image {
 }
 
 impl Image {
-    /// Returns what stands for an image that has yet to be pulled or built.
-    #[must_use]
-    pub fn future(name: &str) -> Self {
-        Self {
-            name: name.to_owned(),
-            ..Self::default()
-        }
-    }
-
+    /// Returns whether this only stands for an image that has yet to be pulled or built.
     #[must_use]
     pub fn is_future(&self) -> bool {
         self.identity.is_empty()
@@ -50,6 +47,26 @@ impl Image {
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         self.identity == other.identity || (self.id == other.id && !self.id.is_empty())
+    }
+
+    /// Returns whether the image is for a platform such as `linux/arm64`.
+    #[must_use]
+    pub fn suits(&self, platform: &str) -> bool {
+        let wanted = platform.to_lowercase();
+        let wanted = wanted.trim_start_matches("linux").split('/');
+        let wanted = wanted
+            .filter(|part| !part.is_empty())
+            .map(|part| match part {
+                "x86_64" | "x86-64" => "amd64",
+                "aarch64" => "arm64",
+                "i386" => "386",
+                part => part,
+            });
+
+        // Either may leave out the variant.
+        wanted
+            .zip(self.architecture.split('/'))
+            .all(|(one, other)| one == other)
     }
 
     /// Returns the reference by which a registry has exactly this image.
@@ -108,10 +125,25 @@ fn version_of(reference: &str) -> Option<Vec<u64>> {
         .collect()
 }
 
-/// Returns whether two names differ at most in an explicit `:latest`.
+/// Returns a reference with the tag that it implies, unless it has a tag or a digest.
+#[must_use]
+pub fn with_tag(reference: &str) -> String {
+    match split(reference) {
+        (repository, None) if repository == reference => format!("{reference}:latest"),
+        _ => reference.to_owned(),
+    }
+}
+
+/// Returns whether two names differ at most in the parts that Docker implies.
 #[must_use]
 pub fn is_same_name(one: &str, other: &str) -> bool {
-    one.trim_end_matches(":latest") == other.trim_end_matches(":latest")
+    let [one, other] = [one, other].map(|name| {
+        name.trim_start_matches("docker.io/")
+            .trim_start_matches("library/")
+            .trim_end_matches(":latest")
+    });
+
+    one == other
 }
 
 /// Returns the tag that keeps an image for a project when its name moves on.
@@ -129,6 +161,34 @@ pub fn keep_tag(project: &str, identity: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_image_suits_each_spelling_of_its_platform_and_no_other() {
+        for (architecture, platform, expected) in [
+            ("amd64", "linux/x86_64", true),
+            ("amd64", "linux", true),
+            ("amd64", "linux/386", false),
+            ("arm64/v8", "aarch64", true),
+            ("arm64", "linux/arm64/v8", true),
+            ("arm/v6", "linux/arm/v7", false),
+        ] {
+            let image = Image {
+                architecture: architecture.to_owned(),
+                ..Image::default()
+            };
+            assert_eq!(image.suits(platform), expected, "{architecture} {platform}");
+        }
+    }
+
+    #[test]
+    fn only_a_bare_name_gets_a_tag() {
+        let names = ["hub:5000/db", "db:16", "db@sha256:0"];
+
+        assert_eq!(
+            names.map(with_tag),
+            ["hub:5000/db:latest", "db:16", "db@sha256:0"]
+        );
+    }
 
     #[test]
     fn only_versions_of_one_repository_are_compared() {

@@ -189,6 +189,8 @@ pub struct Definition {
     pub volumes_from: Vec<String>,
     pub network_mode: Option<String>,
     pub deploy: Deploy,
+    pub pre_stop: Vec<Hook>,
+    pre_start: Vec<Hook>,
     healthcheck: Option<HealthCheck>,
     ipc: Option<String>,
     pid: Option<String>,
@@ -205,6 +207,18 @@ pub struct Deploy {
     pub update_config: UpdateConfig,
     replicas: Option<usize>,
     restart_policy: RestartPolicy,
+}
+
+/// Command that runs when a container starts or stops.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Hook {
+    pub command: Option<Vec<String>>,
+    pub user: Option<String>,
+    pub privileged: bool,
+    pub working_dir: Option<String>,
+    pub environment: BTreeMap<String, Option<String>>,
+    image: Option<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -303,6 +317,7 @@ pub struct Mount {
 pub enum MountKind {
     Bind,
     Volume,
+    Image,
     #[default]
     #[serde(other)]
     Other,
@@ -326,6 +341,12 @@ pub struct Volume {
 }
 
 impl Volume {
+    /// Returns the device or the directory that the volume stands for.
+    #[must_use]
+    pub fn device(&self) -> Option<&str> {
+        self.driver_opts.get("device").map(String::as_str)
+    }
+
     /// Returns whether the volume is network storage, so that all hosts see the same data.
     #[must_use]
     pub fn is_shared_storage(&self) -> bool {
@@ -361,6 +382,22 @@ impl Definition {
     #[must_use]
     pub fn replicas(&self) -> usize {
         self.scale.or(self.deploy.replicas).unwrap_or(1)
+    }
+
+    /// Returns the names of the images that volumes and hooks have, apart from the service's own.
+    #[must_use]
+    pub fn further_images(&self) -> BTreeSet<&String> {
+        let volumes = self
+            .volumes
+            .iter()
+            .filter(|mount| mount.kind == MountKind::Image);
+        let hooks = self.pre_start.iter().filter_map(|hook| hook.image.as_ref());
+
+        volumes
+            .filter_map(|mount| mount.source.as_ref())
+            .chain(hooks)
+            .filter(|name| **name != self.image)
+            .collect()
     }
 
     fn restart_policy(&self) -> Option<&str> {

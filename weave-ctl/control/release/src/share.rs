@@ -72,17 +72,24 @@ impl Share {
             .collect();
 
         // Existing containers have this hash in a label, so its input is part of the stored format.
-        let others = json!([
-            service.variables,
-            files,
-            service.network_settings,
-            service.image.identity,
-            lenders
-        ]);
+        let mut others = vec![
+            json!(service.variables),
+            json!(files),
+            json!(service.network_settings),
+            json!(service.image.identity),
+            json!(lenders),
+        ];
+        others.extend(
+            service
+                .further_images
+                .iter()
+                .map(|image| json!(image.identity)),
+        );
+
         Some(checksum(&format!(
             "[{},{}",
             service.model.essence(),
-            &others.to_string()[1..]
+            &json!(others).to_string()[1..]
         )))
     }
 
@@ -95,6 +102,7 @@ impl Share {
                     name == other_name
                         && own.definition().replicas() == theirs.definition().replicas()
                         && own.depends_on == theirs.depends_on
+                        && own.is_optional == theirs.is_optional
                         && self.revision(name) == other.revision(name)
                 },
             )
@@ -116,6 +124,9 @@ pub struct ServiceShare {
     pub depends_on: BTreeMap<String, Dependency>,
     /// Whether another service waits for this one to end.
     pub is_job: bool,
+    /// Whether all services that wait for this one start even if it fails.
+    #[serde(default)]
+    pub is_optional: bool,
     /// Whether it was left alone by its release, and did not run then. It may be a job that must
     /// not run again.
     pub is_dormant: bool,
@@ -125,12 +136,19 @@ pub struct ServiceShare {
     pub network_settings: String,
     /// Chosen by the planner.
     pub image: Image,
+    /// The images of its volumes and hooks, in the order of their names.
+    #[serde(default)]
+    pub further_images: Vec<Image>,
 }
 
 impl ServiceShare {
     #[must_use]
     pub fn definition(&self) -> &Definition {
         self.model.definition()
+    }
+
+    pub fn images(&self) -> impl Iterator<Item = &Image> {
+        std::iter::once(&self.image).chain(&self.further_images)
     }
 
     /// Returns the service's image, under the name that the service has for it.
@@ -187,8 +205,17 @@ impl ServiceShare {
     pub fn differences(&self, earlier: &Self) -> BTreeSet<String> {
         let mut differences = self.model.changed_keys(&earlier.model);
 
+        let is_new =
+            |image: &Image| !image.is_future() && earlier.images().all(|old| !old.is_same(image));
         let other_parts = [
-            ("image", !self.image.is_same(&earlier.image)),
+            (
+                "image",
+                !self.image.is_future() && !self.image.is_same(&earlier.image),
+            ),
+            (
+                "images of volumes or hooks",
+                self.further_images.iter().any(is_new),
+            ),
             ("secrets or configs", self.variables != earlier.variables),
             (
                 "networks",

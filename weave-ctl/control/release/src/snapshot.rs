@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -49,8 +50,6 @@ pub struct Survey {
     pub is_disk_full: bool,
     /// The tree that each path has last received, if containers may write there too.
     pub installed: BTreeMap<PathBuf, Option<ContentHash>>,
-    /// ID of the image for each hash of a build's inputs.
-    pub builds: BTreeMap<String, String>,
 }
 
 /// What a server's daemon knows of its cluster.
@@ -129,6 +128,8 @@ impl Survey {
 pub struct Query {
     /// Names or IDs.
     pub images: BTreeSet<String>,
+    /// Names of images.
+    pub tag_ages: BTreeSet<String>,
     /// IDs of containers.
     pub listening: BTreeSet<String>,
     pub presence: BTreeSet<DataPlace>,
@@ -161,6 +162,8 @@ pub struct NetworkQuery {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Findings {
     pub images: BTreeMap<String, Option<Image>>,
+    /// Time since each name was last pulled or tagged, if the engine knows that.
+    pub tag_ages: BTreeMap<String, Option<Duration>>,
     /// The ports that a survey leaves out of [`Container::listening`], because they are slow to read.
     pub listening: BTreeMap<String, BTreeSet<u16>>,
     pub presence: Vec<(DataPlace, Presence)>,
@@ -182,6 +185,7 @@ pub struct Findings {
 impl Findings {
     pub fn extend(&mut self, other: Self) {
         self.images.extend(other.images);
+        self.tag_ages.extend(other.tag_ages);
         self.listening.extend(other.listening);
         self.presence.extend(other.presence);
         self.listings.extend(other.listings);

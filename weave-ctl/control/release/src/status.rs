@@ -1,6 +1,6 @@
 //! Compares what a server runs with its share of a release.
 
-use crate::container::Container;
+use crate::container::{Container, ContainerState};
 use crate::health::Lifetime;
 use crate::ledger::{FORMER, ReleaseNumber};
 use crate::share::Share;
@@ -77,8 +77,11 @@ pub fn deviations<'a>(
         let lifetime = service.lifetime(false);
 
         for container in survey.containers_of(name) {
-            let has_ended = container.state == crate::container::ContainerState::Exited(0)
-                && lifetime != Lifetime::Daemon;
+            let has_ended = match container.state {
+                ContainerState::Exited(0) => lifetime != Lifetime::Daemon,
+                ContainerState::Exited(_) => service.is_job && service.is_optional,
+                _ => false,
+            };
             let is_down = !container.state.is_running() && !has_ended;
 
             let reason = mismatch(container, share, revision.as_deref(), number)

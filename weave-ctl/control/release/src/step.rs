@@ -54,11 +54,6 @@ impl Action {
 pub enum Step {
     /// Gets an image from elsewhere. The deploying machine takes part.
     Supply(Supply),
-    /// Gives an image a name, for a build that starts from it.
-    NameImage {
-        name: String,
-        id: String,
-    },
     /// Unpacks the files of some services, protects their images, and has Compose check the share.
     Stage {
         share: Share,
@@ -169,6 +164,8 @@ pub enum Reason {
     New,
     /// These keys or files differ from those of the containers.
     Changed(BTreeSet<String>),
+    /// Nothing differs so far, but an image has yet to be pulled or built.
+    ImagePending,
     /// No deployment has made the containers.
     TakenOver,
     /// The containers come from a release that the server doesn't have.
@@ -213,6 +210,7 @@ impl fmt::Display for Reason {
                 let parts: Vec<String> = parts.iter().map(|part| quoted(part)).collect();
                 return write!(formatter, "changed {}", join(&parts, ", "));
             }
+            Self::ImagePending => "only if the pull or the build yields another image",
             Self::TakenOver => "its container was not made by weave",
             Self::Unknown => "its container is of a release that the server doesn't have",
             Self::OtherImage => "its container runs another image than the release has",

@@ -12,7 +12,7 @@ use crate::request::{self, SEGMENT};
 use crate::{DockerError, EngineUrl, Filter, Labels};
 
 /// Characters that are escaped in the name of an image.
-const REFERENCE: &AsciiSet = &SEGMENT.remove(b'/').remove(b':').remove(b'@');
+pub(crate) const REFERENCE: &AsciiSet = &SEGMENT.remove(b'/').remove(b':').remove(b'@');
 
 /// Inspected image. `C` is the part of its settings that the caller reads.
 #[derive(Clone, Debug, Deserialize)]
@@ -23,6 +23,7 @@ pub struct ImageDetails<C = ImageSettings> {
     #[serde(deserialize_with = "nullable")]
     pub config: C,
     pub architecture: Option<String>,
+    pub variant: Option<String>,
     /// Time of the build, in the format of RFC 3339. A reproducible build may have none.
     pub created: Option<String>,
     /// References of the form `NAME@DIGEST` by which a registry has had it.
@@ -30,6 +31,16 @@ pub struct ImageDetails<C = ImageSettings> {
     pub repo_digests: Vec<String>,
     #[serde(rename = "RootFS", default)]
     pub root_fs: RootFs,
+    #[serde(default, deserialize_with = "nullable")]
+    pub metadata: ImageMetadata,
+}
+
+/// What an engine has noted about an image.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ImageMetadata {
+    /// In the format of RFC 3339.
+    pub last_tag_time: Option<String>,
 }
 
 /// Files of an image.
@@ -68,6 +79,21 @@ pub async fn find<C: DeserializeOwned + Default>(
 
     let reference = utf8_percent_encode(reference, REFERENCE);
     request::find(engine, &format!("/images/{reference}/json")).await
+}
+
+/// Returns the IDs of all images.
+///
+/// # Errors
+/// If the engine could not tell.
+pub async fn ids(engine: &EngineUrl) -> Result<Vec<String>, DockerError> {
+    #[derive(Deserialize)]
+    struct ImageSummary {
+        #[serde(rename = "Id")]
+        id: String,
+    }
+
+    let listed: Vec<ImageSummary> = request::get(engine, "/images/json").await?;
+    Ok(listed.into_iter().map(|image| image.id).collect())
 }
 
 /// Returns all names of the images that have a name which matches a pattern, such as `shop-*`.

@@ -17,6 +17,7 @@ pub mod events;
 mod fields;
 pub mod images;
 pub mod networks;
+pub mod registry;
 mod request;
 pub mod system;
 #[cfg(test)]

@@ -83,6 +83,9 @@ pub(crate) struct Body {
     pub(crate) bytes: Vec<u8>,
 }
 
+/// Header with the login that the engine is to use for a registry.
+const REGISTRY_AUTH: &str = "X-Registry-Auth";
+
 impl Body {
     pub(crate) const EMPTY: Self = Self {
         content_type: JSON,
@@ -149,6 +152,24 @@ pub(crate) async fn follow(
     .await
 }
 
+/// Sends a request for which the engine talks to a registry, and so has no time limit.
+pub(crate) async fn with_login(
+    engine: &EngineUrl,
+    method: Method,
+    path: &str,
+    login: &str,
+) -> Result<(Response<Incoming>, ConnectionTask), TransportError> {
+    let (mut sender, connection, path) = prepare(engine, path).await?;
+
+    let mut request = build(method, &path, Body::EMPTY)?;
+    let login = login
+        .parse()
+        .map_err(|_| TransportError::Request("invalid login".to_owned()))?;
+    request.headers_mut().insert(REGISTRY_AUTH, login);
+
+    Ok((exchange(&mut sender, request).await?, connection))
+}
+
 impl EngineAddress {
     /// Reads the object at a path that is already escaped, in the engine's newest API version. This
     /// is for the API proxy, which takes names from the paths of its clients.
@@ -187,6 +208,17 @@ async fn request(
     path: &str,
     body: Body,
 ) -> Result<(Response<Incoming>, ConnectionTask), TransportError> {
+    let (mut sender, connection, path) = prepare(engine, path).await?;
+
+    let response = exchange(&mut sender, build(method, &path, body)?).await?;
+    Ok((response, connection))
+}
+
+/// Connects, and puts the engine's API version in front of a path.
+async fn prepare(
+    engine: &EngineUrl,
+    path: &str,
+) -> Result<(SendRequest<Full<Bytes>>, ConnectionTask, String), TransportError> {
     let address = EngineAddress::parse(engine.as_str()).ok_or_else(|| {
         TransportError::Connect("the address must begin with unix:// or tcp://".to_owned())
     })?;
@@ -195,8 +227,7 @@ async fn request(
     let ping = exchange(&mut sender, build(Method::GET, "/_ping", Body::EMPTY)?).await?;
     let path = format!("/v{}{path}", read_version(ping).await?);
 
-    let response = exchange(&mut sender, build(method, &path, body)?).await?;
-    Ok((response, connection))
+    Ok((sender, connection, path))
 }
 
 fn build(method: Method, path: &str, body: Body) -> Result<Request<Full<Bytes>>, TransportError> {
@@ -229,7 +260,7 @@ async fn read_version(ping: Response<Incoming>) -> Result<String, TransportError
 }
 
 /// Returns the body of a successful response, and the engine's message for every other status.
-async fn successful_body(response: Response<Incoming>) -> Result<Incoming, DockerError> {
+pub(crate) async fn successful_body(response: Response<Incoming>) -> Result<Incoming, DockerError> {
     #[derive(Deserialize)]
     struct ErrorReply {
         message: String,

@@ -30,12 +30,16 @@ weave up; h1 "cd $PWD; docker compose -p plain up -d"
 echo 'services: {web: {image: box, stop_signal: SIGKILL, command: httpd -f, environment: ["RELEASE=${RELEASE:-0}"]}}' >../stack.yaml
 h2 "docker swarm init --advertise-addr eth0; docker stack deploy --detach=false --resolve-image never -c $PWD/../stack.yaml stack"
 
+mkdir ../built; (cd ../built; printf 'FROM box\nCOPY code /\n' >Dockerfile; echo code >code
+    printf 'services: {web: {<<: *box, image: web, build: .}}\nx-weave: {hosts: {h1: [web]}}\n' | project
+    weave up; docker -H ssh://h3 compose -p plain up -d --build)
+
 cp -r . ../large; cd ../large; mkdir unrelated
 seq -f unrelated/%g 20000 | xargs touch; head -c 200M /dev/urandom >video; commit
 "#;
 
 /// What is measured: a name, weave's command, and the name and command of what it is compared with.
-const CASES: [[&str; 4]; 3] = [
+const CASES: [[&str; 4]; 4] = [
     [
         "50 unchanged services",
         "weave up",
@@ -47,6 +51,12 @@ const CASES: [[&str; 4]; 3] = [
         "cd ../large; weave -p shop up",
         "weave without those",
         "weave up",
+    ],
+    [
+        "an unchanged service with a build",
+        "cd ../built; weave up",
+        "docker compose up --build over SSH",
+        "cd ../built; docker -H ssh://h3 compose -p plain up -d --build",
     ],
     [
         "update of one service",
@@ -103,7 +113,7 @@ fn compare(lab: &Lab, rounds: u8) -> Result<()> {
     Ok(())
 }
 
-fn seconds(workstation: &Workstation<'_>, script: &str) -> Result<f64> {
+pub(super) fn seconds(workstation: &Workstation<'_>, script: &str) -> Result<f64> {
     let mut command = workstation.command(script)?;
 
     let start = Instant::now();

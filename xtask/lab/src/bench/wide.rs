@@ -1,17 +1,19 @@
 //! `cargo xtask bench wide`: finds what grows faster than its job.
 //!
 //! Two clusters of two hosts run side by side, and one has ten times as much of everything. Each
-//! job is timed in one right after the other.
+//! job is timed in one right after the other. Two Compose projects do the same for `weave compose`.
 
 use std::fs;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
+use weave_tests::deploy::Workstation;
 use weave_tests::engine::{Engine, directory};
 use weave_tests::lab::{Host, Lab, Plan};
 use weave_tests::policy::network_policy;
 
+use super::deploy::seconds;
 use super::docker::network::{BenchNetworkKind, connect};
 use super::report::spread;
 use super::{machine, paths};
@@ -98,16 +100,64 @@ const STARTS: [(&str, &str); 5] = [
     ),
 ];
 
+/// Writes and deploys a project of the size `$size`.
+const PROJECT: &str = r#"
+mkdir ../size$size; cd ../size$size; mkdir site code
+project <<END
+services:
+  web: {<<: *box, image: web$size, build: code, volumes: ['./site:/site:ro']}
+$(for unit in $(seq $size); do echo "  s$unit: {<<: *box, pull_policy: never, secrets: [key$unit]}"; done)
+secrets: {$(for unit in $(seq $size); do echo "key$unit: {environment: KEY$unit},"; done | xargs)}
+x-weave: {hosts: {h1: [web, $(seq -f s%g -s , 1 2 $size)], h2: [web, $(seq -f s%g -s , 2 2 $size)]}}
+END
+seq -f KEY%g=secret $size >.env
+for directory in site code; do
+    (cd $directory; seq $((size * 300)) | split -l 1 -a 5; head -c $((size * 3))M /dev/urandom >large)
+done
+printf 'FROM box\nCOPY large x* /app/\nCOPY version /\n' >code/Dockerfile; echo 0 >code/version
+weave up
+"#;
+
+/// What is timed in each project, in an order that can be repeated: a name, and a script.
+const COMPOSE_COMMANDS: [(&str, &str); 14] = [
+    ("up without a change", "weave up"),
+    ("up --dry-run", "weave up --dry-run"),
+    (
+        "up after an edit of a mounted file",
+        "echo $$ >site/edited; weave up",
+    ),
+    (
+        "up after an edit of the code",
+        "echo $$ >code/version; weave up",
+    ),
+    ("rollback", "weave rollback"),
+    ("ps", "weave ps"),
+    ("releases", "weave releases"),
+    ("logs", "weave logs"),
+    ("exec", "weave exec -T web true"),
+    ("run", "weave run --rm -T s1 true"),
+    ("pull", "weave pull s1"),
+    ("restart", "weave restart"),
+    ("down", "weave down"),
+    ("up of all services", "weave up"),
+];
+
+/// Name of a job, and the milliseconds of each round at the two sizes.
+type Timing = (String, [Vec<f64>; 2]);
+
 /// Options of the measurement.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Size of the small cluster. A unit is one container, network and export, and ten names and
-    /// policy rules
+    /// policy rules. In a project, it is one service and secret, 600 files and 6 MB
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=10))]
     size: u16,
     /// Number of times that each job is timed
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
+    /// Time only the commands of `weave compose`
+    #[arg(long)]
+    compose: bool,
     #[arg(long, hide = true)]
     built: bool,
 }
@@ -124,13 +174,42 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         return Ok(());
     }
 
-    let lab = paths::for_benchmark(Plan::mesh(4)).build("bench-wide")?;
-    compare(&lab, arguments)?;
-    lab.remove()
+    let sizes = [arguments.size, 10 * arguments.size];
+    let mut timings = Vec::new();
+    if !arguments.compose {
+        let lab = paths::for_benchmark(Plan::mesh(4)).build("bench-wide")?;
+        timings.extend(time_clusters(&lab, sizes, arguments.rounds)?);
+        lab.remove()?;
+    }
+
+    let lab = Plan::mesh(3).build("bench-projects")?;
+    timings.extend(time_projects(&lab, sizes, arguments.rounds)?);
+    lab.remove()?;
+
+    print(timings, sizes, arguments.rounds)
 }
 
-fn compare(lab: &Lab, arguments: &Arguments) -> Result<()> {
-    let sizes = [arguments.size, 10 * arguments.size];
+fn time_projects(lab: &Lab, sizes: [u16; 2], rounds: u8) -> Result<Vec<Timing>> {
+    let (workstation, _engines) = Workstation::with_servers(lab)?;
+    for size in sizes {
+        heading(&format!("A project of size {size}"));
+        workstation.run(&format!("size={size}{PROJECT}"))?;
+    }
+
+    let mut timings =
+        COMPOSE_COMMANDS.map(|(name, _)| (format!("compose {name}"), [Vec::new(), Vec::new()]));
+    for round in 1..=rounds {
+        heading(&format!("Round {round} of {rounds}"));
+        for ((_, script), (_, times)) in COMPOSE_COMMANDS.iter().zip(&mut timings) {
+            for (size, times) in sizes.iter().zip(times) {
+                times.push(seconds(&workstation, &format!("cd ../size{size}; {script}"))? * 1e3);
+            }
+        }
+    }
+    Ok(timings.into())
+}
+
+fn time_clusters(lab: &Lab, sizes: [u16; 2], rounds: u8) -> Result<Vec<Timing>> {
     let (pairs, _) = lab.hosts().as_chunks();
     let clusters = pairs
         .iter()
@@ -140,8 +219,8 @@ fn compare(lab: &Lab, arguments: &Arguments) -> Result<()> {
 
     let jobs = jobs(lab.host(1)?)?;
     let mut times = vec![[const { Vec::new() }; 2]; jobs.len()];
-    for round in 1..=arguments.rounds {
-        heading(&format!("Round {round} of {}", arguments.rounds));
+    for round in 1..=rounds {
+        heading(&format!("Round {round} of {rounds}"));
         for (job, times) in jobs.iter().zip(&mut times) {
             for ([near, far], times) in clusters.iter().zip(times) {
                 let script = format!("FAR={}; {}", far.host().peer_name(), job.script);
@@ -152,23 +231,23 @@ fn compare(lab: &Lab, arguments: &Arguments) -> Result<()> {
         }
     }
 
-    let medians = times
+    Ok(jobs.into_iter().map(|job| job.name).zip(times).collect())
+}
+
+fn print(timings: Vec<Timing>, sizes: [u16; 2], rounds: u8) -> Result<()> {
+    let medians = timings
         .into_iter()
-        .map(|both| both.map(|all| spread(all).median));
-    let mut rows: Vec<_> = jobs.iter().zip(medians).collect();
+        .map(|(name, both)| (name, both.map(|all| spread(all).median)));
+    let mut rows: Vec<_> = medians.collect();
     rows.sort_by(|(_, a), (_, b)| (b[1] / b[0]).total_cmp(&(a[1] / a[0])));
 
     heading("Result");
     let [small, large] = sizes;
     println!("| job | size {small}, ms | size {large}, ms | ratio |\n|---|---|---|---|");
     for (job, [small, large]) in rows {
-        println!(
-            "| {} | {small:.0} | {large:.0} | {:.1} |",
-            job.name,
-            large / small
-        );
+        println!("| {job} | {small:.0} | {large:.0} | {:.1} |", large / small);
     }
-    println!("\nMedians of {} rounds; {}", arguments.rounds, machine()?);
+    println!("\nMedians of {rounds} rounds; {}", machine()?);
     Ok(())
 }
 

@@ -26,7 +26,8 @@ const FIRST_TIER: [Program; 5] = [
     Program::new("ssh-keygen", "openssh-client"),
 ];
 /// Programs that single tests of the nightly and release tiers need.
-const LATER_TIERS: [Program; 16] = [
+const LATER_TIERS: [Program; 17] = [
+    Program::new("docker-registry", "docker-registry"),
     Program::new("chromium", "chromium"),
     Program::new("firewalld", "firewalld"),
     Program::new("musl-gcc", "musl-tools"),
@@ -69,11 +70,12 @@ pub fn install(results: &mut CheckResults, tier: Tier) -> Result<()> {
 
     install_packages(results, tier)?;
     results.optional(mount_bpf_file_system())?;
-    results.optional(docker::install_compose())?;
+    results.optional(docker::install_plugins())?;
     results.optional(bundle::SERVERS.download())?;
 
     if tier >= Tier::Nightly {
         results.optional(cnitool::build())?;
+        results.optional(docker::install_other_composes())?;
     }
     if tier == Tier::Release {
         results.optional(bundle::PROVISIONING.download())?;

@@ -28,7 +28,7 @@ pub struct UpRequest {
     /// Services to deploy, with their dependencies. If there are none, all of the active profiles.
     pub services: Vec<String>,
     pub consent: Consent,
-    /// Whether to build images even if none of their files has changed.
+    /// Whether to build images even if a server has one of their names that somebody else has made.
     pub rebuilds: bool,
     /// Whether to only show what would change.
     pub is_dry_run: bool,

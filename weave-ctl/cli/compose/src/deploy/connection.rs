@@ -4,13 +4,14 @@ use std::io;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use tokio::io::BufReader;
+use tokio::io::{BufReader, DuplexStream};
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 
 use super::disk::is_this_machine;
 use super::frames::{Frame, skip_to_greeting};
 use super::link::Link;
+use super::progress::{Activity, Prominence};
 use super::protocol::{Request, Response};
 use crate::{Failure, Outcome};
 
@@ -51,7 +52,7 @@ pub(super) fn agent_command(host: &str, words: &[&str], terminal: TerminalUse) -
 
     let mut command = Command::new("ssh");
     command.args(match terminal {
-        TerminalUse::Session => &["-qt", "-o", "ServerAliveInterval=15"][..],
+        TerminalUse::Session => &["-t", "-o", "LogLevel=ERROR", "-o", "ServerAliveInterval=15"][..],
         TerminalUse::Prompts => &["-T", "-o", "ServerAliveInterval=2"],
         TerminalUse::Silent => &["-qT", "-o", "ServerAliveInterval=2", "-o", "BatchMode=yes"],
     });
@@ -83,16 +84,14 @@ pub(super) fn explain_end(host: &str, status: Option<i32>) -> Failure {
     }
 }
 
-pub(super) fn is_ssh_failure(status: Option<i32>) -> bool {
-    matches!(status, Some(SSH_FAILED) | None)
-}
-
 /// Connection to the agent on one server. Dropping it makes the agent exit. Its failures don't name the server.
 pub(super) struct AgentConnection {
     pub host: String,
     child: Child,
     /// Why there is none, once the connection is lost.
     link: Result<Link, Failure>,
+    /// Shows the agent's reports.
+    pub activity: Activity,
 }
 
 impl AgentConnection {
@@ -133,6 +132,7 @@ impl AgentConnection {
             host: host.to_owned(),
             child,
             link: Ok(link.map_err(Failure::error)?),
+            activity: Activity::default(),
         };
         connection.receive().await?;
         Ok(connection)
@@ -142,7 +142,29 @@ impl AgentConnection {
         self.link.is_err()
     }
 
-    /// Sends a request, and waits for its response. Meanwhile the agent reports on standard error.
+    /// Does some work on the server, and shows the user how that is getting on.
+    pub async fn show<T>(
+        &mut self,
+        title: &str,
+        prominence: Prominence,
+        work: impl AsyncFnOnce(&mut Self) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let activity = Activity::default();
+        self.activity = activity.clone();
+
+        activity.show(title, prominence, work(self)).await
+    }
+
+    /// Connects a stream to the agent's end of a tunnel, until both have ended.
+    pub async fn carry(&mut self, stream: DuplexStream) -> Outcome {
+        if let Ok(link) = &mut self.link {
+            link.carry(stream).await;
+        }
+
+        self.response().await
+    }
+
+    /// Sends a request, and waits for its response.
     pub async fn call<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Failure> {
         self.request(request).await?;
         self.response().await
@@ -164,15 +186,17 @@ impl AgentConnection {
     }
 
     pub async fn receive(&mut self) -> Result<Frame, Failure> {
-        match self
-            .link
-            .as_mut()
-            .map_err(|failure| failure.clone())?
-            .receive()
-            .await
-        {
-            Some(frame) => Ok(frame),
-            None => Err(self.close().await),
+        loop {
+            let link = self.link.as_mut().map_err(|failure| failure.clone())?;
+
+            match link.receive().await {
+                Some(Frame::Report(json)) => self.activity.report(
+                    &self.host,
+                    serde_json::from_slice(&json).map_err(Failure::error)?,
+                ),
+                Some(frame) => return Ok(frame),
+                None => return Err(self.close().await),
+            }
         }
     }
 

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use weave_release::model::Model;
 use weave_release::share::ServiceShare;
 
-use super::references::entries;
+use super::references::{entries, items_mut};
 use crate::project::{Project, Service};
 use crate::{Failure, checksum, render};
 
@@ -50,6 +50,17 @@ impl ServiceDraft {
         }
         definition["image"] = json!(image_name(project, name));
 
+        // The source of an image volume may also be the service that builds the image.
+        for mount in items_mut(&mut definition, "volumes").filter(|mount| mount["type"] == "image")
+        {
+            let source = mount["source"].as_str().unwrap_or_default();
+            let builder = &whole.document["services"][source];
+
+            if builder["build"].is_object() && builder["image"].is_null() {
+                mount["source"] = json!(image_name(whole, source));
+            }
+        }
+
         let mut model = json!({"service": definition, "networks": {}, "volumes": {}});
         let mut network_settings = Vec::new();
 
@@ -75,6 +86,7 @@ impl ServiceDraft {
         let share = ServiceShare {
             depends_on: service.depends_on.clone(),
             is_job: whole.awaits_completion_of(name),
+            is_optional: whole.is_optional(name),
             network_settings: checksum(&json!(network_settings).to_string()),
             ..ServiceShare::default()
         };
@@ -102,12 +114,7 @@ pub(super) fn image_name(project: &Project, service: &str) -> String {
 
 /// Returns the definitions of the secrets or configs in the list `used`, and makes the list refer to
 /// them by keys that no other service has.
-pub(super) fn own_copies(
-    used: Option<&mut Value>,
-    defined: &Value,
-    service: &str,
-    is_secret: bool,
-) -> Value {
+fn own_copies(used: Option<&mut Value>, defined: &Value, service: &str, is_secret: bool) -> Value {
     let mut copies = Map::new();
 
     for entry in used.and_then(Value::as_array_mut).into_iter().flatten() {

@@ -16,9 +16,11 @@ use weave_release::step::{Action, Step};
 use weave_release::tree::resolve;
 
 use super::connection::{AgentConnection, CONNECT_TIMEOUT, TerminalUse};
+use super::progress::Prominence;
 use super::protocol::{LockMode, Opening, Request, VERSION};
+use super::report;
 use super::source::{self, Bundle};
-use super::{report, supply};
+use super::supply::{Archives, ImageSupplier, send_trees};
 use crate::Failure;
 use crate::project::join;
 
@@ -29,6 +31,7 @@ pub(super) struct Fleet {
     /// The project's directory on this machine.
     directory: PathBuf,
     pub bundle: Bundle,
+    archives: Archives,
     /// Whether containers may have changed.
     pub has_begun: Cell<bool>,
 }
@@ -115,6 +118,7 @@ impl Reached {
                 connections: connections.into_iter().map(Mutex::new).collect(),
                 directory: directory.to_owned(),
                 bundle: Bundle::default(),
+                archives: Archives::default(),
                 has_begun: Cell::new(false),
                 hosts,
             },
@@ -241,22 +245,51 @@ impl Fleet {
         self.call(server, &Request::Stash(variables)).await
     }
 
-    fn say_what_starts(&self, action: &Action) {
-        let host = &self.hosts[action.server];
-
-        match &action.step {
-            Step::Start { services, .. } => {
-                note(&format!("Starting {} on {host}", join(services, ", ")))
-            }
-            Step::StartBeside { service, .. } => note(&format!(
-                "Starting {service} on {host} beside its old containers"
-            )),
-            Step::Stop(services) => {
-                progress(&format!("Stopping {} on {host}", join(services, ", ")))
-            }
-            Step::Down { .. } => note(&format!("Removing containers on {host}")),
-            _ => {}
+    /// Takes any step but a supply.
+    async fn take(&self, step: &Step, connection: &mut AgentConnection) -> crate::Outcome {
+        if let Step::Stage { share, .. } = step {
+            let trees = share.managed().flat_map(|(_, service)| service.trees());
+            send_trees(connection, trees.cloned().collect(), &self.bundle.contents).await?;
         }
+
+        connection
+            .call(&Request::Apply(Box::new(step.clone())))
+            .await
+    }
+}
+
+/// Names as many services as fit into a line.
+fn some_of<'a>(services: impl ExactSizeIterator<Item = &'a String>) -> String {
+    const SHOWN: usize = 4;
+
+    match services.len().saturating_sub(SHOWN) {
+        0 | 1 => join(services, ", "),
+        more => format!("{} and {more} more", join(services.take(SHOWN), ", ")),
+    }
+}
+
+/// Says what a step does on a server.
+fn title(step: &Step, host: &str) -> (String, Prominence) {
+    let major = |text: String| (text, Prominence::Major);
+    let minor = |text: &str| (format!("{text} {host}"), Prominence::Minor);
+
+    match step {
+        Step::Start { services, .. } => {
+            major(format!("Starting {} on {host}", some_of(services.iter())))
+        }
+        Step::StartBeside { service, .. } => major(format!(
+            "Starting {service} on {host} beside its old containers"
+        )),
+        Step::Down { .. } => major(format!("Removing containers on {host}")),
+        Step::Stop(services) => minor(&format!("Stopping {} on", some_of(services.iter()))),
+        Step::Await(services) => minor(&format!("Waiting for {} on", some_of(services.keys()))),
+        Step::Drain(_) => minor("Draining old containers on"),
+        Step::Remove(_) => minor("Removing old containers on"),
+        Step::Stage { .. } => minor("Sending the release to"),
+        Step::WriteFiles(_) | Step::RestoreSnapshot(_) => minor("Writing files on"),
+        Step::CreateNetworks { .. } | Step::RemoveNetworks(_) => minor("Changing networks on"),
+        Step::Clean { .. } | Step::Forget | Step::RemoveVolumes(_) => minor("Cleaning up on"),
+        _ => minor("Recording the release on"),
     }
 }
 
@@ -287,33 +320,23 @@ impl Servers for Fleet {
 
     async fn apply(&self, action: &Action) -> Result<MadeImages, Fault> {
         let server = action.server;
-        self.say_what_starts(action);
 
-        match &action.step {
-            Step::Supply(supply) => {
-                return self
-                    .attribute(
-                        server,
-                        supply::get_images(&self.connections, server, supply, &self.bundle).await,
-                    )
-                    .await;
-            }
-            Step::Stage { share, .. } => {
-                let trees = share.managed().flat_map(|(_, service)| service.trees());
-                let sent = supply::send_trees(
-                    &mut *self.connections[server].lock().await,
-                    trees.cloned().collect(),
-                    &self.bundle.contents,
-                )
-                .await;
-                self.attribute(server, sent).await?;
-            }
-            _ => {}
-        }
-
-        self.call::<()>(server, &Request::Apply(Box::new(action.step.clone())))
-            .await?;
-        Ok(MadeImages::new())
+        let result = if let Step::Supply(supply) = &action.step {
+            let supplier = ImageSupplier {
+                connections: &self.connections,
+                archives: &self.archives,
+                builds: &self.bundle.builds,
+            };
+            supplier.supply(server, supply).await
+        } else {
+            let (title, prominence) = title(&action.step, &self.hosts[server]);
+            let mut connection = self.connections[server].lock().await;
+            let taken = connection.show(&title, prominence, async |connection| {
+                self.take(&action.step, connection).await
+            });
+            taken.await.map(|()| MadeImages::new())
+        };
+        self.attribute(server, result).await
     }
 
     fn announce(&self, event: Event<'_>) {

@@ -17,7 +17,7 @@ use weave_release::plan::check_project;
 use weave_release::snapshot::Snapshot;
 
 use super::arguments::Arguments;
-use super::connection::{TerminalUse, agent_command, cannot_start, explain_end, is_ssh_failure};
+use super::connection::{TerminalUse, agent_command, cannot_start, explain_end};
 use super::fleet::{Fleet, Reached};
 use super::frames::skip_to_greeting;
 use super::protocol::{ForwardedCommand, exit_with};
@@ -185,11 +185,7 @@ pub(super) async fn run_interactively(
     }
 
     let child = command_for(project, &call, TerminalUse::Session)?.spawn();
-    wait_for(&call.host, child.map_err(cannot_start)?).await
-}
-
-fn on(host: &str, failure: &Failure) -> Failure {
-    failure!("{host}: {}", failure.text)
+    wait_for(child.map_err(cannot_start)?).await
 }
 
 fn command_for(
@@ -223,19 +219,20 @@ async fn start(
     };
     if skip_to_greeting(&mut output).await.is_err() {
         let status = child.wait().await.map_err(cannot_start)?;
-        return Err(on(&call.host, &explain_end(&call.host, status.code())));
+        bail!(
+            "{}: {}",
+            call.host,
+            explain_end(&call.host, status.code()).text
+        );
     }
 
     Ok((child, output))
 }
 
-async fn wait_for(host: &str, mut child: Child) -> Outcome {
-    let code = child.wait().await.map_err(cannot_start)?.code();
-
-    if is_ssh_failure(code) {
-        return Err(on(host, &explain_end(host, code)));
-    }
-    exit_with(code)
+/// The login has worked by now. So status 255 is the command's own, unless `ssh` says that it has lost
+/// the connection.
+async fn wait_for(mut child: Child) -> Outcome {
+    exit_with(child.wait().await.map_err(cannot_start)?.code())
 }
 
 /// Prints each failure when it happens, and returns the exit status of the first.
@@ -256,7 +253,7 @@ async fn run_piped(project: &str, mut call: ForwardedCommand, input: Stdio) -> O
     let mut stdout = tokio::io::stdout();
     let copied = tokio::io::copy_buf(&mut output, &mut stdout).await;
     match copied.and(stdout.flush().await) {
-        Ok(()) => wait_for(&call.host, child).await,
+        Ok(()) => wait_for(child).await,
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         Err(error) => bail!("Cannot write the output: {error}"),
     }
@@ -294,5 +291,5 @@ async fn follow_logs(project: &str, mut call: ForwardedCommand, width: usize) ->
         }
     }
 
-    wait_for(&call.host, child).await
+    wait_for(child).await
 }

@@ -16,7 +16,7 @@ use tokio::io::{
 /// Line with which an agent's output starts. What precedes it comes from the login shell.
 pub(super) const GREETING: &[u8] = b"weave-agent\n";
 /// Largest payload of a [`Frame::Data`].
-const DATA_SIZE: u64 = 64 << 10;
+pub(super) const DATA_SIZE: u64 = 64 << 10;
 /// Largest payload of any frame.
 const MAX_SIZE: usize = 256 << 20;
 const FASTEST_COMPRESSION: u8 = 1;
@@ -26,7 +26,9 @@ pub(super) enum Frame {
     Heartbeat,
     /// Request or response, in JSON.
     Message(Vec<u8>),
-    /// Part of a file or an image.
+    /// News about the step that an agent is taking, in JSON.
+    Report(Vec<u8>),
+    /// Part of a file, an image or a tunnel's traffic.
     Data(Vec<u8>),
     EndOfData,
 }
@@ -50,6 +52,7 @@ impl Frame {
         let (kind, payload): (u8, &[u8]) = match self {
             Self::Heartbeat => (b'h', &[]),
             Self::Message(json) => (b'm', json),
+            Self::Report(json) => (b'r', json),
             Self::Data(part) => (b'd', part),
             Self::EndOfData => (b'e', &[]),
         };
@@ -77,6 +80,7 @@ impl Frame {
         match kind {
             b'h' => Ok(Self::Heartbeat),
             b'm' => Ok(Self::Message(payload)),
+            b'r' => Ok(Self::Report(payload)),
             b'd' => Ok(Self::Data(payload)),
             b'e' => Ok(Self::EndOfData),
             _ => Err(io::ErrorKind::InvalidData.into()),
@@ -132,7 +136,7 @@ mod tests {
             prop_assert!(!is_frame(&stream[..stream.len() - lost]));
 
             stream[0] = kind;
-            prop_assert_eq!(is_frame(&stream), b"hmde".contains(&kind));
+            prop_assert_eq!(is_frame(&stream), b"hmrde".contains(&kind));
         }
     }
 }

@@ -8,11 +8,14 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{
+    AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, DuplexStream, ReadBuf,
+};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 
-use super::frames::Frame;
+use super::frames::{DATA_SIZE, Frame};
+use super::protocol::Report;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Time without a byte after which the other end counts as gone.
@@ -24,6 +27,20 @@ const QUEUE_LENGTH: usize = 4;
 pub(super) struct Link {
     outgoing: mpsc::Sender<Frame>,
     incoming: mpsc::Receiver<Frame>,
+    pub reporter: Reporter,
+}
+
+/// Sends reports without waiting. Each arrives before any frame that is sent after it.
+#[derive(Clone)]
+pub(super) struct Reporter(mpsc::UnboundedSender<Frame>);
+
+impl Reporter {
+    pub fn send(&self, report: &Report) {
+        if let Ok(json) = serde_json::to_vec(report) {
+            #[expect(clippy::let_underscore_must_use, reason = "nobody is left to read it")]
+            let _ = self.0.send(Frame::Report(json));
+        }
+    }
 }
 
 impl Link {
@@ -38,6 +55,7 @@ impl Link {
     {
         let (outgoing, queued) = mpsc::channel(QUEUE_LENGTH);
         let (arrived, incoming) = mpsc::channel(QUEUE_LENGTH);
+        let (reporter, reports) = mpsc::unbounded_channel();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
@@ -47,7 +65,7 @@ impl Link {
                 if let Ok((input, output)) = open().await {
                     tokio::select! {
                         () = read_frames(input, arrived) => {}
-                        never = write_frames(queued, output) => never,
+                        never = write_frames(reports, queued, output) => never,
                     }
                 }
             });
@@ -55,7 +73,11 @@ impl Link {
             runtime.shutdown_background();
         })?;
 
-        Ok(Self { outgoing, incoming })
+        Ok(Self {
+            outgoing,
+            incoming,
+            reporter: Reporter(reporter),
+        })
     }
 
     /// Returns whether the stream is still open.
@@ -66,6 +88,41 @@ impl Link {
     /// Returns `None` once the stream has ended, or gone silent.
     pub async fn receive(&mut self) -> Option<Frame> {
         self.incoming.recv().await
+    }
+
+    /// Connects a stream to the one that the other end gives to this function, until both have ended.
+    pub async fn carry(&mut self, stream: DuplexStream) {
+        let (mut reader, mut writer) = tokio::io::split(stream);
+
+        let sending = async {
+            loop {
+                let mut part = Vec::with_capacity(DATA_SIZE as usize);
+                let is_open = reader
+                    .read_buf(&mut part)
+                    .await
+                    .is_ok_and(|length| length > 0);
+                let frame = if is_open {
+                    Frame::Data(part)
+                } else {
+                    Frame::EndOfData
+                };
+
+                if self.outgoing.send(frame).await.is_err() || !is_open {
+                    break;
+                }
+            }
+        };
+        #[expect(
+            clippy::let_underscore_must_use,
+            reason = "a stream that is gone needs no more"
+        )]
+        let receiving = async {
+            while let Some(Frame::Data(part)) = self.incoming.recv().await {
+                let _ = writer.write_all(&part).await;
+            }
+            let _ = writer.shutdown().await;
+        };
+        tokio::join!(sending, receiving);
     }
 
     /// Returns a future that is ready once the stream has ended, or gone silent.
@@ -97,12 +154,24 @@ async fn read_frames(input: impl AsyncRead + Unpin, arrived: mpsc::Sender<Frame>
 
 /// Writes the queued frames, and heartbeats in between. Never returns, so that the last frames of the
 /// other end are still read.
-async fn write_frames(mut queued: mpsc::Receiver<Frame>, mut output: impl AsyncWrite + Unpin) {
-    while let Some(frame) = tokio::time::timeout(HEARTBEAT_INTERVAL, queued.recv())
-        .await
-        .unwrap_or(Some(Frame::Heartbeat))
-        && frame.write(&mut output).await.is_ok()
-    {}
+async fn write_frames(
+    mut reports: mpsc::UnboundedReceiver<Frame>,
+    mut queued: mpsc::Receiver<Frame>,
+    mut output: impl AsyncWrite + Unpin,
+) {
+    loop {
+        let frame = tokio::select! {
+            biased;
+            Some(report) = reports.recv() => Some(report),
+            frame = queued.recv() => frame,
+            () = tokio::time::sleep(HEARTBEAT_INTERVAL) => Some(Frame::Heartbeat),
+        };
+
+        match frame {
+            Some(frame) if frame.write(&mut output).await.is_ok() => {}
+            _ => break,
+        }
+    }
 
     drop((queued, output));
     std::future::pending().await
@@ -139,8 +208,6 @@ impl<R: AsyncRead + Unpin> AsyncRead for Watched<R> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use tokio::io::AsyncWriteExt as _;
-
     use super::*;
 
     #[tokio::test(start_paused = true)]

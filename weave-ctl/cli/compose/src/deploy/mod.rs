@@ -6,22 +6,28 @@
 
 mod agent;
 mod arguments;
+mod building;
 mod commands;
 mod connection;
 mod cutting;
+mod dialect;
 mod disk;
 mod fleet;
 mod forward;
 mod frames;
 mod link;
 mod listing;
+mod logins;
 mod one_off;
+mod process;
+mod progress;
 mod protocol;
 mod references;
 mod report;
 mod source;
 mod supply;
 mod target;
+mod tunnel;
 
 pub use weave_release::goal::Consent;
 

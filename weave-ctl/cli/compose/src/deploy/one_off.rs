@@ -137,7 +137,7 @@ fn stopped_dependencies(source: &Source, name: &str, reached: &Reached) -> Vec<S
         })
     };
     dependencies
-        .filter(|name| !is_there(name))
+        .filter(|name| source.selected.services.contains_key(*name) && !is_there(name))
         .cloned()
         .collect()
 }

@@ -1,10 +1,9 @@
 //! Requests of the deploying machine, and the responses of an agent. Each request gets one response.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use weave_docker_client::registry::Login;
 use weave_release::image::Image;
 use weave_release::snapshot::{Query, Survey};
 use weave_release::step::Step;
@@ -13,7 +12,7 @@ use weave_release::tree::ContentHash;
 use crate::{Failure, Outcome};
 
 /// Version of this protocol. Both ends must have the same.
-pub(super) const VERSION: u32 = 3;
+pub(super) const VERSION: u32 = 4;
 
 /// Result of a request, or the message for the user.
 pub(super) type Response<T> = Result<T, String>;
@@ -46,22 +45,51 @@ pub(super) enum Request {
     /// Is followed by the content for each hash.
     Upload(Vec<ContentHash>),
 
-    /// Pulls an image: [`Image`].
+    /// Pulls an image, with this login or else the server's own: [`Pulled`].
     Pull {
         reference: String,
         platform: Option<String>,
-        logins: Logins,
+        login: Option<Login>,
     },
-    /// Builds images: an [`Image`] for each name.
-    Build {
-        builds: Vec<Build>,
-        logins: Logins,
+    /// Opens a tunnel to the engine, for building the images with these names. A second response
+    /// follows its traffic.
+    OpenEngine(BTreeSet<String>),
+    /// Protects the images that were built under these names: an [`Image`] for each name.
+    KeepBuilt(BTreeSet<String>),
+
+    /// The digests of the layers of the image with this ID.
+    ListLayers(String),
+    /// The number of these layers that some image of the server starts with.
+    CountLayers(Vec<String>),
+    /// The response, `()`, follows the image's archive, which lacks the `omitted` lowest layers.
+    SaveImage {
+        image: Image,
+        omitted: usize,
     },
-    /// The response, `()`, follows the image's archive.
-    SaveImage(Image),
     /// Is followed by an archive.
     LoadImage {
         identity: String,
+    },
+}
+
+/// Outcome of a pull that has not simply failed.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Pulled {
+    Image(Box<Image>),
+    /// The registry wants another login. The text is the engine's.
+    Refused(String),
+}
+
+/// Progress that an agent reports before it responds.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Report {
+    /// A line that stays.
+    Note(String),
+    /// What the step is doing now.
+    Status(String),
+    Bytes {
+        done: u64,
+        total: u64,
     },
 }
 
@@ -78,22 +106,6 @@ pub(super) struct Opening {
     /// Whether another command has the lock that was asked for.
     pub is_busy: bool,
     pub survey: Survey,
-}
-
-/// Logins of the deploying machine, as entries of `auths` in Docker's configuration.
-pub(super) type Logins = BTreeMap<String, Value>;
-
-/// How to build one image.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Build {
-    pub service: String,
-    /// Hash of all inputs.
-    pub inputs: String,
-    /// Like the model of a service's share, with only the keys that a build reads.
-    pub model: Value,
-    pub variables: BTreeMap<String, String>,
-    /// The tree for each JSON pointer into the model, and the path in that tree.
-    pub trees: BTreeMap<String, (ContentHash, PathBuf)>,
 }
 
 /// Compose command that an agent runs in place of serving requests.

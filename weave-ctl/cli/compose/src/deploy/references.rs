@@ -34,7 +34,7 @@ impl PathReference {
     }
 }
 
-/// Finds the paths of the host in the model of a service or a build.
+/// Finds the paths of the host in the model of a service.
 pub(super) fn path_references(model: &Value) -> Vec<PathReference> {
     let mut found = Vec::new();
     let mut add = |pointer: String, prefix: &'static str, is_file: bool| {
@@ -53,6 +53,16 @@ pub(super) fn path_references(model: &Value) -> Vec<PathReference> {
     for (index, mount) in items(&model["service"]["volumes"]).enumerate() {
         if mount["type"] == "bind" {
             add(format!("/service/volumes/{index}/source"), "", false);
+        }
+    }
+
+    // Any other device is the server's, or on the network.
+    for (key, volume) in entries(&model["volumes"]) {
+        if volume["driver_opts"]["device"]
+            .as_str()
+            .is_some_and(|device| device.starts_with(['.', '~']))
+        {
+            add(format!("/volumes/{key}/driver_opts/device"), "", false);
         }
     }
 
@@ -81,6 +91,18 @@ pub(super) fn path_references(model: &Value) -> Vec<PathReference> {
 /// Returns the items of a list, which may be absent.
 pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
+}
+
+/// Returns the items of the list that a mapping may have under a key.
+pub(super) fn items_mut<'a>(
+    mapping: &'a mut Value,
+    key: &str,
+) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+    mapping
+        .get_mut(key)
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten()
 }
 
 /// Returns the entries of a mapping, which may be absent.

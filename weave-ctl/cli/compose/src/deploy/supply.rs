@@ -1,287 +1,269 @@
 //! Gets images and files to the servers: the steps in which the deploying machine takes part.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::io::Write as _;
+use std::path::Path;
+use std::rc::Rc;
 
-use data_encoding::BASE64;
-use docker_credential::DockerCredential;
-use serde_json::json;
+use tempfile::NamedTempFile;
+use tokio::io::AsyncRead;
 use tokio::sync::Mutex;
-use weave_client::output::note;
 use weave_release::command::MadeImages;
 use weave_release::image::Image;
 use weave_release::step::Supply;
 use weave_release::tree::ContentHash;
 
+use super::building::build;
 use super::connection::AgentConnection;
 use super::frames::Frame;
-use super::protocol::{Build, Logins, Request, Response};
-use super::source::{Bundle, Content, Contents};
+use super::logins::login_for;
+use super::progress::{Prominence, say};
+use super::protocol::{Pulled, Request, Response};
+use super::source::{Builds, Content, Contents, cannot_read};
 use crate::project::join;
 use crate::{Failure, Outcome};
 
-/// Time between two reports on a transfer.
-const REPORT_INTERVAL: Duration = Duration::from_secs(3);
 /// Least space that a file takes on most file systems.
 const BLOCK_SIZE: u64 = 4096;
 
-pub(super) async fn get_images(
-    connections: &[Mutex<AgentConnection>],
-    server: usize,
-    supply: &Supply,
-    bundle: &Bundle,
-) -> Result<MadeImages, Failure> {
-    match supply {
-        Supply::Pull {
-            name,
-            digest,
-            platform,
-            is_optional,
-        } => {
-            let connection = &mut *connections[server].lock().await;
+/// The archives that this command has fetched, by their images' identities and the number of layers that
+/// they lack. Most servers need the same.
+pub(super) type Archives = Mutex<BTreeMap<(String, usize), Rc<NamedTempFile>>>;
 
-            let image =
-                match pull(connection, name, digest.as_ref().unwrap_or(name), platform).await {
-                    Err(failure) if *is_optional && !connection.is_lost() => {
-                        note(&format!("{}: {}", connection.host, failure.text));
-                        None
-                    }
-                    pulled => Some(Image {
-                        is_built: false,
-                        ..pulled?
-                    }),
-                };
-            Ok([(name.clone(), image)].into())
+pub(super) struct ImageSupplier<'a> {
+    pub connections: &'a [Mutex<AgentConnection>],
+    pub archives: &'a Archives,
+    pub builds: &'a Builds,
+}
+
+impl ImageSupplier<'_> {
+    pub async fn supply(&self, server: usize, supply: &Supply) -> Result<MadeImages, Failure> {
+        match supply {
+            Supply::Pull {
+                name,
+                digest,
+                platform,
+                is_optional,
+            } => {
+                let connection = &mut *self.connections[server].lock().await;
+
+                let image =
+                    match pull(connection, name, digest.as_ref().unwrap_or(name), platform).await {
+                        Err(failure) if *is_optional && !connection.is_lost() => {
+                            say(&format!("{}: {}", connection.host, failure.text));
+                            None
+                        }
+                        pulled => Some(Image {
+                            is_built: false,
+                            ..pulled?
+                        }),
+                    };
+                Ok([(name.clone(), image)].into())
+            }
+            Supply::Build(names) => {
+                let connection = &mut *self.connections[server].lock().await;
+                let title = format!("Building {} on {}", join(names, ", "), connection.host);
+
+                let built = connection.show(&title, Prominence::Major, async |connection| {
+                    build(connection, self.builds, names).await
+                });
+                Ok(built
+                    .await?
+                    .into_iter()
+                    .map(|(name, image)| (name, Some(image)))
+                    .collect())
+            }
+            Supply::Fetch {
+                image,
+                platform,
+                holder,
+            } => self
+                .fetch(server, image, platform, *holder)
+                .await
+                .map(|()| MadeImages::new()),
         }
-        Supply::Build(names) => build(&mut *connections[server].lock().await, names, bundle).await,
-        Supply::Fetch {
-            image,
-            platform,
-            holder,
-        } => fetch(connections, server, image, platform, *holder)
+    }
+
+    /// Gets a server exactly this image, if it can without the deploying machine's link.
+    async fn fetch(
+        &self,
+        server: usize,
+        image: &Image,
+        platform: &Option<String>,
+        holder: Option<usize>,
+    ) -> Outcome {
+        let pulled = match image.digest() {
+            Some(digest) => Some(
+                pull(
+                    &mut *self.connections[server].lock().await,
+                    &image.name,
+                    digest,
+                    platform,
+                )
+                .await,
+            ),
+            None => None,
+        };
+
+        // The registry may no longer have it, or be out of this server's reach.
+        match (pulled, holder) {
+            (Some(Ok(pulled)), _) if pulled.is_same(image) => Ok(()),
+            (_, Some(holder)) => {
+                self.copy(&self.connections[holder], &self.connections[server], image)
+                    .await
+            }
+            (pulled, None) => bail!(
+                "The release's version of {} is gone from the servers and from its registry. To deploy the present one, run 'weave compose pull' first.{}",
+                image.name,
+                pulled
+                    .and_then(Result::err)
+                    .map(|failure| format!("\n{}", failure.text))
+                    .unwrap_or_default()
+            ),
+        }
+    }
+
+    /// Relays an image through this machine, because servers have no logins on each other. Two servers may
+    /// copy to each other at once, so this never holds both connections.
+    async fn copy(
+        &self,
+        from: &Mutex<AgentConnection>,
+        to: &Mutex<AgentConnection>,
+        image: &Image,
+    ) -> Outcome {
+        let layers = from
+            .lock()
             .await
-            .map(|()| MadeImages::new()),
+            .call(&Request::ListLayers(image.id.clone()))
+            .await?;
+        let held: usize = to.lock().await.call(&Request::CountLayers(layers)).await?;
+
+        let partial = self.archive(from, image, held).await?;
+        let loaded = load(&mut *to.lock().await, image, partial.path()).await;
+        if loaded.is_ok() || held == 0 || to.lock().await.is_lost() {
+            return loaded;
+        }
+
+        let whole = self.archive(from, image, 0).await?;
+        load(&mut *to.lock().await, image, whole.path()).await
+    }
+
+    async fn archive(
+        &self,
+        from: &Mutex<AgentConnection>,
+        image: &Image,
+        omitted: usize,
+    ) -> Result<Rc<NamedTempFile>, Failure> {
+        let connection = &mut *from.lock().await;
+        let key = (image.identity.clone(), omitted);
+        if let Some(archive) = self.archives.lock().await.get(&key) {
+            return Ok(archive.clone());
+        }
+
+        let title = format!("Fetching {} from {}", image.name, connection.host);
+        let saved = connection
+            .show(&title, Prominence::Minor, async |connection| {
+                save(connection, image, omitted).await
+            })
+            .await;
+        let archive = Rc::new(saved.map_err(|failure| {
+            failure!(
+                "Cannot get {} from {}: {}",
+                image.name,
+                connection.host,
+                failure.text
+            )
+        })?);
+
+        self.archives.lock().await.insert(key, archive.clone());
+        Ok(archive)
     }
 }
 
+/// This machine's login only travels if the registry has refused the server's own.
 async fn pull(
     connection: &mut AgentConnection,
-    name: &String,
+    name: &str,
     reference: &str,
     platform: &Option<String>,
 ) -> Result<Image, Failure> {
-    note(&format!("Pulling {name} on {}", connection.host));
-    let request = |logins| Request::Pull {
+    let request = |login| Request::Pull {
         reference: reference.to_owned(),
         platform: platform.clone(),
-        logins,
+        login,
     };
+    let title = format!("Pulling {name} on {}", connection.host);
 
-    call_with_logins(connection, request, [name]).await
-}
-
-/// Gets a server exactly this image, if it can without the deploying machine's link.
-async fn fetch(
-    connections: &[Mutex<AgentConnection>],
-    server: usize,
-    image: &Image,
-    platform: &Option<String>,
-    holder: Option<usize>,
-) -> Outcome {
-    let pulled = match image.digest() {
-        Some(digest) => Some(
-            pull(
-                &mut *connections[server].lock().await,
-                &image.name,
-                digest,
-                platform,
-            )
-            .await,
-        ),
-        None => None,
-    };
-
-    // The registry may no longer have it, or be out of this server's reach.
-    match (pulled, holder) {
-        (Some(Ok(pulled)), _) if pulled.is_same(image) => Ok(()),
-        (_, Some(holder)) => {
-            // Two servers may copy to each other at once.
-            let mut first = connections[server.min(holder)].lock().await;
-            let mut second = connections[server.max(holder)].lock().await;
-
-            if holder < server {
-                copy(&mut first, &mut second, image).await
-            } else {
-                copy(&mut second, &mut first, image).await
-            }
-        }
-        (pulled, None) => bail!(
-            "The release's version of {} is gone from the servers and from its registry. To deploy the present one, run 'weave compose pull' first.{}",
-            image.name,
-            pulled
-                .and_then(Result::err)
-                .map(|failure| format!("\n{}", failure.text))
-                .unwrap_or_default()
-        ),
-    }
-}
-
-/// Relays an image through this machine, because servers have no logins on each other.
-async fn copy(from: &mut AgentConnection, to: &mut AgentConnection, image: &Image) -> Outcome {
-    let mut transfer = Transfer::new(format!(
-        "Copying {} from {} to {}",
-        image.name, from.host, to.host
-    ));
-    note(&transfer.subject);
-    to.request(&Request::LoadImage {
-        identity: image.identity.clone(),
-    })
-    .await?;
-
-    // The whole archive is read even if the receiver fails, so that the sender's connection stays usable.
-    let mut sent = Ok(());
-    let saved = async {
-        from.request(&Request::SaveImage(image.clone())).await?;
-        loop {
-            match from.receive().await? {
-                Frame::Message(json) => {
-                    return serde_json::from_slice::<Response<()>>(&json)
-                        .map_err(Failure::error)?
-                        .map_err(Failure::error);
-                }
-                frame => sent = transfer.send(frame, to).await,
-            }
-        }
-    };
-    let saved = saved.await;
-
-    sent?;
-    to.send(Frame::EndOfData).await?;
-    let loaded = to.response().await;
-
-    saved.map_err(|failure| {
-        failure!(
-            "Cannot get {} from {}: {}",
-            image.name,
-            from.host,
-            failure.text
-        )
-    })?;
-    loaded
-}
-
-async fn build(
-    connection: &mut AgentConnection,
-    names: &BTreeSet<String>,
-    bundle: &Bundle,
-) -> Result<MadeImages, Failure> {
-    let recipes: Vec<_> = names
-        .iter()
-        .filter_map(|name| bundle.recipes.get(name))
-        .collect();
-
-    let trees = recipes
-        .iter()
-        .flat_map(|recipe| recipe.build.trees.values());
-    send_trees(
-        connection,
-        trees.map(|(hash, _)| hash.clone()).collect(),
-        &bundle.contents,
-    )
-    .await?;
-    note(&format!(
-        "Building {} on {}",
-        join(names, ", "),
-        connection.host
-    ));
-
-    let builds = || {
-        recipes.iter().map(|recipe| Build {
-            inputs: recipe.planned.inputs.clone(),
-            ..recipe.build.clone()
-        })
-    };
-    let request = |logins| Request::Build {
-        builds: builds().collect(),
-        logins,
-    };
-    let built: BTreeMap<String, Image> = call_with_logins(
-        connection,
-        request,
-        recipes.iter().flat_map(|recipe| &recipe.bases),
-    )
-    .await?;
-
-    Ok(built
-        .into_iter()
-        .map(|(name, image)| {
-            (
-                name,
-                Some(Image {
-                    is_built: true,
-                    ..image
-                }),
-            )
-        })
-        .collect())
-}
-
-/// Makes a request that needs a registry. This machine's logins only travel if the server's own
-/// don't suffice.
-async fn call_with_logins<'a, T: serde::de::DeserializeOwned>(
-    connection: &mut AgentConnection,
-    request: impl Fn(Logins) -> Request,
-    images: impl IntoIterator<Item = &'a String>,
-) -> Result<T, Failure> {
-    // Only its text tells a refusal from a build that fails by itself, and would fail again.
-    const SIGNS_OF_REFUSAL: [&str; 5] = [
-        "auth",
-        "docker login",
-        "access denied",
-        "forbidden",
-        "toomanyrequests",
-    ];
-
-    let failure = match connection.call(&request(Logins::new())).await {
-        Ok(result) => return Ok(result),
-        Err(failure) => failure,
-    };
-
-    let text = failure.text.to_lowercase();
-    if !SIGNS_OF_REFUSAL.iter().any(|sign| text.contains(sign)) {
-        return Err(failure);
-    }
-
-    let registries: BTreeSet<&str> = images.into_iter().map(|image| registry_of(image)).collect();
-    let logins: Logins = registries.into_iter().filter_map(login_for).collect();
-    if logins.is_empty() {
-        return Err(failure);
-    }
-
-    connection.call(&request(logins)).await
-}
-
-fn login_for(registry: &str) -> Option<(String, serde_json::Value)> {
-    let entry = match docker_credential::get_credential(registry).ok()? {
-        DockerCredential::IdentityToken(token) => json!({"identitytoken": token}),
-        DockerCredential::UsernamePassword(user, password) => {
-            json!({"auth": BASE64.encode(format!("{user}:{password}").as_bytes())})
-        }
-    };
-
-    Some((registry.to_owned(), entry))
-}
-
-/// Returns the name under which Docker's configuration has the login for an image's registry.
-fn registry_of(image: &str) -> &str {
-    match image.split_once('/') {
-        Some((host, _))
-            if host != "docker.io" && (host.contains(['.', ':']) || host == "localhost") =>
+    let pulling = async |connection: &mut AgentConnection| {
+        let mut pulled = connection.call(&request(None)).await?;
+        if matches!(pulled, Pulled::Refused(_))
+            && let Some(login) = login_for(name)
         {
-            host
+            pulled = connection.call(&request(Some(login))).await?;
         }
-        _ => "https://index.docker.io/v1/",
-    }
+
+        match pulled {
+            Pulled::Image(image) => Ok(*image),
+            Pulled::Refused(text) => bail!(
+                "{text}\nThe registry wants a login. If the name is right, run 'docker login' on this machine."
+            ),
+        }
+    };
+    connection.show(&title, Prominence::Major, pulling).await
+}
+
+async fn save(
+    connection: &mut AgentConnection,
+    image: &Image,
+    omitted: usize,
+) -> Result<NamedTempFile, Failure> {
+    connection
+        .request(&Request::SaveImage {
+            image: image.clone(),
+            omitted,
+        })
+        .await?;
+
+    // The whole archive is read even if this machine can't store it, so that the connection stays usable.
+    let mut archive = NamedTempFile::new();
+    let response = loop {
+        match connection.receive().await? {
+            Frame::Data(part) => {
+                archive = archive.and_then(|mut file| file.write_all(&part).map(|()| file))
+            }
+            Frame::Message(json) => break json,
+            _ => {}
+        }
+    };
+
+    serde_json::from_slice::<Response<()>>(&response)
+        .map_err(Failure::error)?
+        .map_err(Failure::error)?;
+    archive.map_err(|error| {
+        failure!("This machine cannot store it: {error}. Set TMPDIR to a directory that has room.")
+    })
+}
+
+async fn load(connection: &mut AgentConnection, image: &Image, archive: &Path) -> Outcome {
+    let title = format!("Copying {} to {}", image.name, connection.host);
+    let file = tokio::fs::File::open(archive)
+        .await
+        .map_err(cannot_read(archive))?;
+    let mut transfer = Transfer {
+        done: 0,
+        total: file.metadata().await.map_err(cannot_read(archive))?.len(),
+    };
+
+    let loading = async |connection: &mut AgentConnection| {
+        connection
+            .request(&Request::LoadImage {
+                identity: image.identity.clone(),
+            })
+            .await?;
+        transfer.send(file, connection).await?;
+        connection.response().await
+    };
+    connection.show(&title, Prominence::Major, loading).await
 }
 
 /// Sends a server what it lacks of some trees, as far as this machine has it.
@@ -311,23 +293,18 @@ pub(super) async fn send_trees(
 }
 
 async fn upload(connection: &mut AgentConnection, contents: &[(&Content, ContentHash)]) -> Outcome {
-    let cannot_read =
-        |path: &std::path::Path, error| failure!("Cannot read {}: {error}", path.display());
-
-    let mut bytes = 0;
+    let mut transfer = Transfer { done: 0, total: 0 };
+    let mut space = 0;
     for (content, _) in contents {
         let length = match content {
             Content::Listing(json) => json.len() as u64,
-            Content::File(path) => path
-                .metadata()
-                .map_err(|error| cannot_read(path, error))?
-                .len(),
+            Content::File(path) => path.metadata().map_err(cannot_read(path))?.len(),
         };
-        bytes += length.next_multiple_of(BLOCK_SIZE);
+        transfer.total += length;
+        space += length.next_multiple_of(BLOCK_SIZE);
     }
-    connection.call::<()>(&Request::MakeRoom(bytes)).await?;
 
-    let mut transfer = Transfer::new(format!("Sending files to {}", connection.host));
+    connection.call::<()>(&Request::MakeRoom(space)).await?;
     connection
         .request(&Request::Upload(
             contents.iter().map(|(_, hash)| hash.clone()).collect(),
@@ -336,10 +313,10 @@ async fn upload(connection: &mut AgentConnection, contents: &[(&Content, Content
 
     for (content, _) in contents {
         match content {
-            Content::Listing(json) => transfer.send_all(json.as_slice(), connection).await?,
+            Content::Listing(json) => transfer.send(json.as_slice(), connection).await?,
             // The agent notices a file that is gone as one that has changed, and the connection stays in step.
             Content::File(path) => match tokio::fs::File::open(path).await {
-                Ok(file) => transfer.send_all(file, connection).await?,
+                Ok(file) => transfer.send(file, connection).await?,
                 Err(_) => connection.send(Frame::EndOfData).await?,
             },
         }
@@ -348,53 +325,29 @@ async fn upload(connection: &mut AgentConnection, contents: &[(&Content, Content
     connection.response().await
 }
 
-/// Reports on data that takes a while to send.
+/// Counts the bytes that are sent, for the user.
 struct Transfer {
-    subject: String,
-    bytes: usize,
-    reported: Instant,
+    done: u64,
+    total: u64,
 }
 
 impl Transfer {
-    fn new(subject: String) -> Self {
-        Self {
-            subject,
-            bytes: 0,
-            reported: Instant::now(),
-        }
-    }
-
-    async fn send(&mut self, frame: Frame, connection: &mut AgentConnection) -> Outcome {
-        if let Frame::Data(part) = &frame {
-            self.bytes += part.len();
-        }
-        if self.reported.elapsed() >= REPORT_INTERVAL {
-            note(&format!(
-                "{}: {:.1} MB",
-                self.subject,
-                self.bytes as f64 / 1e6
-            ));
-            self.reported = Instant::now();
-        }
-
-        connection.send(frame).await
-    }
-
-    async fn send_all(
+    async fn send(
         &mut self,
-        mut source: impl tokio::io::AsyncRead + Unpin,
+        mut source: impl AsyncRead + Unpin,
         connection: &mut AgentConnection,
     ) -> Outcome {
         loop {
             let frame = Frame::data_from(&mut source)
                 .await
                 .map_err(Failure::error)?;
-            let is_last = frame == Frame::EndOfData;
+            let Frame::Data(part) = &frame else {
+                return connection.send(frame).await;
+            };
 
-            self.send(frame, connection).await?;
-            if is_last {
-                return Ok(());
-            }
+            self.done += part.len() as u64;
+            connection.activity.set_bytes(self.done, self.total);
+            connection.send(frame).await?;
         }
     }
 }

@@ -19,7 +19,7 @@ use weave_docker_client::networks::NewNetwork;
 use weave_docker_client::{self as api, DockerError, EngineAddress, EngineUrl, Filter};
 
 pub(crate) use self::containers::{ServiceContainer, container_ids, containers, containers_of};
-pub(crate) use self::images::{architecture, image, tags};
+pub(crate) use self::images::{architecture, common_layers, image, layers, tag_age, tags};
 use crate::networks::{DockerNetwork, FENCE, KEY_LABEL, OWNER_LABEL, SETTINGS_LABEL};
 use crate::{Failure, Outcome, TIMEOUT};
 

@@ -8,6 +8,7 @@ use crate::Services;
 use crate::container::{Container, ContainerState};
 use crate::data::Presence;
 use crate::health::{Expectation, PROBATION, PortRule, is_steady};
+use crate::image::Image;
 use crate::ledger::{FORMER, ReleaseNumber};
 use crate::model::{FailureAction, UpdateOrder};
 use crate::share::{ServiceShare, Share};
@@ -204,9 +205,12 @@ impl<'a> Comparison<'a> {
             mismatch(container, self.share, revision, self.number),
             self.server.version_of(container),
         ) {
-            (Some(Reason::Unknown), Some(version)) => {
-                Some(Reason::Changed(service.differences(version)))
-            }
+            (Some(Reason::Unknown), Some(version)) => Some(match service.differences(version) {
+                none if none.is_empty() && service.images().any(Image::is_future) => {
+                    Reason::ImagePending
+                }
+                differences => Reason::Changed(differences),
+            }),
             (None, _) if !container.networks.is_disjoint(self.outdated_networks) => {
                 Some(Reason::NetworkChanged)
             }

@@ -7,6 +7,7 @@ use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use crate::container::{Container, WritableMount};
 use crate::data::{DataPlace, MachineId, Presence};
@@ -176,6 +177,13 @@ impl<'a> Server<'a> {
             |query| query.images.insert(reference.to_owned()),
         )?
         .as_ref()
+    }
+
+    pub fn tag_age(&self, name: &str) -> Option<Duration> {
+        *self.known(
+            |findings| findings.tag_ages.get(name),
+            |query| query.tag_ages.insert(name.to_owned()),
+        )?
     }
 
     pub fn listening(&self, container: &Container) -> Option<&'a BTreeSet<u16>> {

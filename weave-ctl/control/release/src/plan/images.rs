@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::context::{Context, Server};
-use crate::goal::{ImageSource, PullPolicy, Recipe, Sources};
+use crate::goal::{PullPolicy, Sources};
 use crate::image::{Image, is_same_name};
 use crate::refusal::Refusal;
 use crate::share::{ServiceShare, Share};
@@ -36,26 +36,51 @@ impl Supplies {
         self.actions
     }
 
-    /// Makes sure that a server has an image, and returns it as it is there. Returns `None` if it is
-    /// nowhere to be had.
+    /// Makes sure that a server has a service's images, and notes the IDs that they have there. Its own is
+    /// left out unless it `creates_containers`. Returns whether all can be had.
     pub fn provide(
         &mut self,
         context: &Context<'_>,
         server: &Server<'_>,
-        image: &Image,
-        platform: Option<&String>,
-    ) -> Option<Provided> {
-        if let Some(id) = server.id_of(image) {
-            return Some(Provided::Here(id));
-        }
+        service: &mut ServiceShare,
+        creates_containers: bool,
+    ) -> bool {
+        let own = (
+            service.named_image(),
+            service.definition().platform.clone(),
+            &mut service.image.id,
+        );
+        let further = service
+            .further_images
+            .iter_mut()
+            .map(|image| (image.clone(), None, &mut image.id));
+        let all = creates_containers.then_some(own).into_iter().chain(further);
 
+        let mut is_complete = true;
+        for (image, platform, id) in all.filter(|(image, ..)| !image.is_future()) {
+            match server.id_of(&image) {
+                Some(found) => *id = found,
+                None => is_complete &= self.fetch(context, server, &image, platform),
+            }
+        }
+        is_complete
+    }
+
+    /// Returns whether another server or a registry has the image.
+    fn fetch(
+        &mut self,
+        context: &Context<'_>,
+        server: &Server<'_>,
+        image: &Image,
+        platform: Option<String>,
+    ) -> bool {
         let mut others = context
             .servers
             .iter()
             .filter(|other| other.index != server.index);
         let holder = others.find_map(|other| Some((other.index, other.id_of(image)?)));
         if holder.is_none() && image.digest().is_none() {
-            return None;
+            return false;
         }
 
         let (holder, id) = holder.unzip();
@@ -67,61 +92,64 @@ impl Supplies {
             server.index,
             Step::Supply(Supply::Fetch {
                 image,
-                platform: platform.cloned(),
+                platform,
                 holder,
             }),
         );
-        Some(Provided::Soon)
+        true
     }
 }
 
-pub(super) enum Provided {
-    /// The server has the image under this ID.
-    Here(String),
-    Soon,
+/// An image that a service asks for.
+#[derive(Clone, Copy)]
+pub(super) struct Wish<'a> {
+    pub name: &'a str,
+    pub platform: Option<&'a String>,
 }
 
-/// Returns the name of the group of servers that can run the same image of a service as this one.
-pub(super) fn group_of(server: &Server<'_>, service: &ServiceShare) -> String {
-    let definition = service.definition();
+impl<'a> Wish<'a> {
+    /// Returns the service's own image, and then those of its volumes and hooks.
+    pub fn all_of(service: &'a ServiceShare) -> impl Iterator<Item = Self> {
+        let definition = service.definition();
+        let own = Self {
+            name: &definition.image,
+            platform: definition.platform.as_ref(),
+        };
+        let further = definition.further_images().into_iter();
 
-    // Only a registry can give an image its digest, so each server pulls such a one itself.
-    if definition.image.contains('@') {
-        return server.machine.0.clone();
+        std::iter::once(own).chain(further.map(|name| Self {
+            name,
+            platform: None,
+        }))
     }
-    definition
-        .platform
-        .clone()
-        .unwrap_or_else(|| server.architecture.clone())
+
+    /// Returns the name of the group of servers that can run the same image as this one.
+    pub fn group_of(self, server: &Server<'_>) -> String {
+        // Only a registry can give an image its digest, so each server pulls such a one itself.
+        if self.name.contains('@') {
+            return server.machine.0.clone();
+        }
+        self.platform.unwrap_or(&server.architecture).clone()
+    }
 }
 
-/// Gives each managed service of the shares its image.
+/// Gives each managed service of the shares its images.
 pub(super) fn choose(
     context: &Context<'_>,
     sources: &Sources,
     shares: &mut [Share],
     supplies: &mut Supplies,
 ) -> Result<(), Refusal> {
-    let mut chosen = BTreeMap::new();
-
-    for (server, share) in context.servers.iter().zip(&*shares) {
-        for (name, service) in share.managed() {
-            let group = group_of(server, service);
-            if chosen.contains_key(&(name.clone(), group.clone())) {
-                continue;
-            }
-
-            let need = Need::new(context, sources, shares, (name, service), server);
-            let image = need
-                .resolve(supplies)?
-                .unwrap_or_else(|| Image::future(need.name));
-            chosen.insert(
-                (name.clone(), group),
-                Image {
-                    name: need.name.to_owned(),
-                    ..image
-                },
-            );
+    let mut users = BTreeMap::<String, BTreeSet<usize>>::new();
+    for (server, share) in shares.iter().enumerate() {
+        for wish in share
+            .managed()
+            .flat_map(|(_, service)| Wish::all_of(service))
+        {
+            users
+                .entry(wish.name.to_owned())
+                .or_default()
+                .insert(server);
         }
     }
 
@@ -131,15 +159,23 @@ pub(super) fn choose(
             .iter_mut()
             .filter(|(name, _)| !share.left_alone.contains(*name))
         {
-            if let Some(image) = chosen.get(&(name.clone(), group_of(server, service))) {
-                service.image = image.clone();
+            let mut images = Vec::new();
+
+            for wish in Wish::all_of(service) {
+                let need = Need::new(context, sources, (name, wish), server, &users[wish.name]);
+                let image = need.resolve(supplies)?.unwrap_or_default();
+                images.push(Image {
+                    name: wish.name.to_owned(),
+                    ..image
+                });
             }
+            (service.image, service.further_images) = (images.remove(0), images);
         }
     }
     Ok(())
 }
 
-/// A service needs an image on the servers of one group.
+/// A service needs an image on the servers of one group. The answer is the same for each of them.
 struct Need<'a> {
     context: &'a Context<'a>,
     sources: &'a Sources,
@@ -149,7 +185,7 @@ struct Need<'a> {
     group: String,
     /// The servers of the group, beginning with those on which a service has an image of this name.
     servers: Vec<&'a Server<'a>>,
-    /// The first of them, which makes the image.
+    /// The first of them, which pulls the image.
     origin: &'a Server<'a>,
     users: usize,
 }
@@ -158,22 +194,18 @@ impl<'a> Need<'a> {
     fn new(
         context: &'a Context<'a>,
         sources: &'a Sources,
-        shares: &[Share],
-        (service, own): (&'a String, &'a ServiceShare),
+        (service, wish): (&'a str, Wish<'a>),
         server: &'a Server<'a>,
+        users: &BTreeSet<usize>,
     ) -> Self {
-        let definition = own.definition();
-        let group = group_of(server, own);
+        let group = wish.group_of(server);
 
         let members = context
             .servers
             .iter()
-            .filter(|other| group_of(other, own) == group);
-        let (mut servers, others): (Vec<_>, Vec<_>) = members.partition(|other| {
-            shares[other.index]
-                .managed()
-                .any(|(_, used)| used.definition().image == definition.image)
-        });
+            .filter(|other| wish.group_of(other) == group);
+        let (mut servers, others): (Vec<_>, Vec<_>) =
+            members.partition(|other| users.contains(&other.index));
         let (origin, users) = (servers.first().copied().unwrap_or(server), servers.len());
         servers.extend(others);
 
@@ -181,8 +213,8 @@ impl<'a> Need<'a> {
             context,
             sources,
             service,
-            name: &definition.image,
-            platform: definition.platform.as_ref(),
+            name: wish.name,
+            platform: wish.platform,
             group,
             servers,
             origin,
@@ -190,19 +222,39 @@ impl<'a> Need<'a> {
         }
     }
 
+    /// Returns the pull policy as it applies now, which is never [`PullPolicy::Every`].
+    fn policy(&self) -> PullPolicy {
+        match self
+            .sources
+            .images
+            .get(self.name)
+            .map(|source| source.pull_policy)
+        {
+            Some(PullPolicy::Every(interval)) => match self.origin.tag_age(self.name) {
+                Some(age) if age < interval => PullPolicy::Missing,
+                _ => PullPolicy::Always,
+            },
+            policy => policy.unwrap_or_default(),
+        }
+    }
+
     /// Returns the image; `None` if it has to be made first.
     fn resolve(&self, supplies: &mut Supplies) -> Result<Option<Image>, Refusal> {
-        let usual = ImageSource::default();
-        let source = self.sources.images.get(self.name).unwrap_or(&usual);
+        let policy = self.policy();
 
-        if let Some(recipe) = &source.recipe {
-            return Ok(self.resolve_buildable(source.pull_policy, recipe, supplies));
+        if self
+            .sources
+            .images
+            .get(self.name)
+            .is_some_and(|source| source.is_buildable)
+        {
+            return Ok(self.resolve_buildable(policy, supplies));
         }
-        if let Some(image) = self.made(self.name).flatten() {
+        if let Some(image) = self.made().flatten() {
             return Ok(Some(image.clone()));
         }
 
-        if source.pull_policy != PullPolicy::Always {
+        if policy != PullPolicy::Always {
             if let Some(image) = self.pulled_earlier() {
                 return Ok(Some(image));
             }
@@ -214,7 +266,7 @@ impl<'a> Need<'a> {
             }
         }
 
-        if source.pull_policy == PullPolicy::Never {
+        if policy == PullPolicy::Never {
             return Err(Refusal::NoImage {
                 host: self.origin.host.to_owned(),
                 name: self.name.to_owned(),
@@ -226,17 +278,12 @@ impl<'a> Need<'a> {
 
     /// Like Compose, weave prefers an image that somebody else has made, if it is there or
     /// `pull_policy` asks for it.
-    fn resolve_buildable(
-        &self,
-        policy: PullPolicy,
-        recipe: &Recipe,
-        supplies: &mut Supplies,
-    ) -> Option<Image> {
+    fn resolve_buildable(&self, policy: PullPolicy, supplies: &mut Supplies) -> Option<Image> {
         if self.sources.rebuilds || policy == PullPolicy::Build {
-            return self.built(self.name, recipe, supplies);
+            return self.built(supplies);
         }
 
-        let attempt = self.made(self.name);
+        let attempt = self.made();
         let published = match attempt {
             Some(made) => made.cloned(),
             None if policy == PullPolicy::Always => None,
@@ -256,15 +303,15 @@ impl<'a> Need<'a> {
                 self.context.note(format!("NOTE: The image {name} exists, and the project has not built it, so it is used as it is. To build it, add --build."));
                 Some(image)
             }
-            None => self.built(self.name, recipe, supplies),
+            None => self.built(supplies),
         }
     }
 
     /// Returns the result of this command's pull or build of an image.
-    fn made(&self, name: &str) -> Option<Option<&'a Image>> {
+    fn made(&self) -> Option<Option<&'a Image>> {
         self.servers
             .iter()
-            .filter_map(|server| server.made(name))
+            .filter_map(|server| server.made(self.name))
             .max_by_key(Option::is_some)
     }
 
@@ -287,10 +334,20 @@ impl<'a> Need<'a> {
                 .current_share(server)
                 .into_iter()
                 .flat_map(|share| &share.services);
-            let matching = services.filter(move |(name, service)| {
-                is_wanted(name) && service.definition().platform.as_ref() == self.platform
-            });
-            matching.map(|(_, service)| server.pinned_image(service))
+            services
+                .filter(move |(name, _)| is_wanted(name))
+                .flat_map(move |(_, service)| {
+                    let has_platform = service.definition().platform.as_ref() == self.platform;
+                    let further = service
+                        .further_images
+                        .iter()
+                        .filter(|_| self.platform.is_none());
+
+                    has_platform
+                        .then(|| server.pinned_image(service))
+                        .into_iter()
+                        .chain(further.cloned())
+                })
         });
 
         let running = move |is_known: bool| {
@@ -348,6 +405,7 @@ impl<'a> Need<'a> {
             servers
                 .iter()
                 .filter_map(|server| server.image(self.name))
+                .filter(|image| self.platform.is_none_or(|platform| image.suits(platform)))
                 .max_by_key(|image| image.created)
         };
         let (users, others) = self.servers.split_at(self.users);
@@ -376,11 +434,7 @@ impl<'a> Need<'a> {
         let mut others = shares
             .filter_map(|share| share.services.get(self.service))
             .filter(|other| other.image.name == self.name);
-        let is_renewed = self
-            .sources
-            .images
-            .get(self.name)
-            .is_some_and(|source| source.pull_policy == PullPolicy::Always);
+        let is_renewed = self.policy() == PullPolicy::Always;
         let digest = others
             .find_map(|other| other.image.digest().cloned())
             .filter(|_| !is_renewed);
@@ -394,74 +448,43 @@ impl<'a> Need<'a> {
         supplies.add(self.origin.index, Step::Supply(pull));
     }
 
-    /// Returns the project's own build of an image; `None` if that has to be made first.
-    fn built(&self, name: &str, recipe: &Recipe, supplies: &mut Supplies) -> Option<Image> {
-        let made = self
-            .made(name)
-            .flatten()
-            .filter(|image| image.is_built)
-            .cloned();
-        let may_reuse = !self.sources.rebuilds && !recipe.is_always_run;
+    /// Returns the project's own build of an image; `None` if that has to be made first. Only the
+    /// builder knows whether an input has changed, so each command asks it.
+    fn built(&self, supplies: &mut Supplies) -> Option<Image> {
+        let earlier = || self.pinned().chain(self.images_of(|_| true));
 
-        if let Some(image) = made.or_else(|| {
-            may_reuse
-                .then(|| self.built_earlier(name, recipe))
-                .flatten()
-        }) {
-            return Some(Image {
-                name: name.to_owned(),
-                is_built: true,
-                inputs: Some(recipe.inputs.clone()),
-                ..image
-            });
-        }
+        // On a server without the cache, the same sources would give another image.
+        let users = &self.servers[..self.users];
+        let builder = earlier()
+            .find_map(|image| {
+                users
+                    .iter()
+                    .find(|server| image.builder.as_ref() == Some(&server.machine))
+            })
+            .unwrap_or(&self.origin);
 
-        let mut bases = Vec::new();
-        for base in &recipe.prerequisites {
-            let recipe = self
-                .sources
-                .images
-                .get(base)
-                .and_then(|source| source.recipe.as_ref());
-            let image = recipe.and_then(|recipe| self.built(base, recipe, supplies));
-
-            if let Some(Provided::Here(id)) = image.and_then(|image| {
-                supplies.provide(self.context, self.origin, &image, self.platform)
-            }) {
-                bases.push(Step::NameImage {
-                    name: base.clone(),
-                    id,
-                });
-            }
-        }
-
-        if bases.len() == recipe.prerequisites.len() {
-            bases
-                .into_iter()
-                .for_each(|step| supplies.add(self.origin.index, step));
+        let Some(made) = self.made().flatten().filter(|image| image.is_built) else {
             supplies
                 .builds
-                .entry(self.origin.index)
+                .entry(builder.index)
                 .or_default()
-                .insert(name.to_owned());
-        }
-        None
-    }
-
-    fn built_earlier(&self, name: &str, recipe: &Recipe) -> Option<Image> {
-        let has_inputs = |image: &Image| {
-            image.inputs.as_ref() == Some(&recipe.inputs) && self.is_available(image)
+                .insert(self.name.to_owned());
+            return None;
         };
-        let own = self
-            .pinned()
-            .chain(self.images_of(|_| true))
-            .filter(|_| name == self.name)
-            .find(has_inputs);
 
-        own.or_else(|| {
-            self.servers
-                .iter()
-                .find_map(|server| server.image(server.builds.get(&recipe.inputs)?).cloned())
+        let has_content = |image: &Image| {
+            let held = |server: &&Server<'a>| server.image(&server.id_of(image)?);
+            image.is_same(made)
+                || self
+                    .servers
+                    .iter()
+                    .filter_map(held)
+                    .any(|held| held.content == made.content)
+        };
+        Some(Image {
+            is_built: true,
+            builder: Some(builder.machine.clone()),
+            ..earlier().find(has_content).unwrap_or_else(|| made.clone())
         })
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::checks;
 use super::context::Context;
-use super::images::{Supplies, group_of};
+use super::images::{Supplies, Wish};
 use super::output::Plan;
 use crate::goal::{PullPolicy, Sources};
 use crate::image::Image;
@@ -19,30 +19,30 @@ pub(super) fn plan(
     checks::is_own_project(context)?;
 
     let mut supplies = Supplies::default();
-    let mut pulled = BTreeMap::<(String, &String), Image>::new();
+    let mut pulled = BTreeMap::<(String, &str), Image>::new();
 
     for server in &context.servers {
-        for service in sources
+        let services = sources
             .shares
             .get(server.host)
             .into_iter()
-            .flat_map(|share| share.services.values())
-        {
-            let definition = service.definition();
-            let name = &definition.image;
+            .flat_map(|share| share.services.values());
+
+        for wish in services.flat_map(Wish::all_of) {
+            let name = wish.name;
             let Some(source) = sources.images.get(name) else {
                 continue;
             };
 
             let attempt = server.made(name);
             if attempt.is_none() && source.pull_policy != PullPolicy::Never {
-                let is_optional = ignores_failures || source.recipe.is_some();
+                let is_optional = ignores_failures || source.is_buildable;
                 supplies.add(
                     server.index,
                     Step::Supply(Supply::Pull {
-                        name: name.clone(),
+                        name: name.to_owned(),
                         digest: None,
-                        platform: definition.platform.clone(),
+                        platform: wish.platform.cloned(),
                         is_optional,
                     }),
                 );
@@ -50,15 +50,15 @@ pub(super) fn plan(
             }
 
             // Without a registry, the name means what somebody has loaded under it.
-            let loaded = || server.image(name).filter(|_| source.recipe.is_none());
+            let loaded = || server.image(name).filter(|_| !source.is_buildable);
             if let Some(image) = attempt.flatten().or_else(loaded) {
                 let image = Image {
-                    name: name.clone(),
+                    name: name.to_owned(),
                     is_built: false,
                     ..image.clone()
                 };
                 let newest = pulled
-                    .entry((group_of(server, service), name))
+                    .entry((wish.group_of(server), name))
                     .or_insert_with(|| image.clone());
 
                 if image.created > newest.created {
@@ -71,7 +71,7 @@ pub(super) fn plan(
     let mut ledger = context.history.next();
     ledger
         .pulled
-        .retain(|(group, image)| !pulled.contains_key(&(group.clone(), &image.name)));
+        .retain(|(group, image)| !pulled.contains_key(&(group.clone(), image.name.as_str())));
     ledger
         .pulled
         .extend(pulled.into_iter().map(|((group, _), image)| (group, image)));

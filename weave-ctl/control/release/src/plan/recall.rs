@@ -8,7 +8,7 @@ use super::checks;
 use super::context::{Context, Server};
 use super::data::{DataGuard, Direction};
 use super::holdings::{Hindsight, holdings};
-use super::images::{Supplies, group_of};
+use super::images::{Supplies, Wish};
 use super::output::Plan;
 use super::rollout::{Rollout, gets_release, record_servers};
 use crate::Services;
@@ -270,10 +270,9 @@ fn reconstruct(
             .rev()
             .find_map(|(_, share)| share.services.get(name));
         let replica = others.iter().find_map(|(other, share)| {
-            share
-                .services
-                .get(name)
-                .filter(|service| group_of(other, service) == group_of(server, service))
+            share.services.get(name).filter(|service| {
+                Wish::all_of(service).all(|wish| wish.group_of(other) == wish.group_of(server))
+            })
         });
 
         // What only this server runs can't have changed while it was left out.

@@ -8,7 +8,7 @@ use super::changes::{Comparison, ServiceChange, StartMode, add_restarts};
 use super::context::{Context, Server};
 use super::data::Direction;
 use super::files::FileUpdates;
-use super::images::{Provided, Supplies};
+use super::images::Supplies;
 use super::mounts;
 use super::order::{self, Level};
 use super::output::{Plan, ServerSummary, ServiceSummary};
@@ -205,33 +205,25 @@ impl Rollout<'_> {
     ) -> Result<(), Refusal> {
         for server in &self.context.servers {
             let changes = self.comparison(server, outdated).changes();
-            let creating = changes
-                .iter()
-                .filter(|(_, own)| own.creates_containers() && !own.service.image.is_future());
-            let names: Vec<String> = creating.map(|(name, _)| (*name).clone()).collect();
+            let starting = changes.iter().filter(|(_, own)| own.change != Change::Keep);
+            let starting: Vec<_> = starting
+                .map(|(name, own)| ((*name).clone(), own.creates_containers()))
+                .collect();
 
-            let share = &mut self.destination.shares[server.index];
-            for (name, service) in share
-                .services
-                .iter_mut()
-                .filter(|(name, _)| names.contains(name))
-            {
-                match supplies.provide(
-                    self.context,
-                    server,
-                    &service.named_image(),
-                    service.definition().platform.as_ref(),
-                ) {
-                    Some(Provided::Here(id)) => service.image.id = id,
-                    Some(Provided::Soon) => {}
-                    // The other services can still go back, and the check at the end names this one.
-                    None if self.direction == Direction::Undo => {}
-                    None => {
-                        return Err(Refusal::ImageRemoved {
-                            host: server.host.to_owned(),
-                            service: name.clone(),
-                        });
-                    }
+            for (name, creates_containers) in starting {
+                let service = self.destination.shares[server.index]
+                    .services
+                    .get_mut(&name);
+                let is_complete = service.is_none_or(|service| {
+                    supplies.provide(self.context, server, service, creates_containers)
+                });
+
+                // In an undo, the other services can still go back, and the check at the end names this one.
+                if !is_complete && self.direction != Direction::Undo {
+                    return Err(Refusal::ImageRemoved {
+                        host: server.host.to_owned(),
+                        service: name,
+                    });
                 }
             }
         }

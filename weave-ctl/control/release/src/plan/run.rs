@@ -9,7 +9,7 @@ use super::data::{DataGuard, Direction};
 use super::deploy::settled_shares;
 use super::files::FileUpdates;
 use super::holdings::{Hindsight, holdings};
-use super::images::{Provided, Supplies};
+use super::images::Supplies;
 use super::output::Plan;
 use super::rollout::networks_of;
 use crate::data::Presence;
@@ -40,23 +40,13 @@ pub(super) fn plan(context: &Context<'_>, sources: &Sources, name: &str) -> Resu
     {
         let services = share.managed().map(|(name, _)| name.clone()).collect();
 
-        for (name, service) in share.services.iter_mut().filter(|(name, service)| {
-            !share.left_alone.contains(*name) && !service.image.is_future()
-        }) {
-            match supplies.provide(
-                context,
-                server,
-                &service.image,
-                service.definition().platform.as_ref(),
-            ) {
-                Some(Provided::Here(id)) => service.image.id = id,
-                Some(Provided::Soon) => {}
-                None => {
-                    return Err(Refusal::ImageRemoved {
-                        host: server.host.to_owned(),
-                        service: name.clone(),
-                    });
-                }
+        for (name, service) in &mut share.services {
+            if !share.left_alone.contains(name) && !supplies.provide(context, server, service, true)
+            {
+                return Err(Refusal::ImageRemoved {
+                    host: server.host.to_owned(),
+                    service: name.clone(),
+                });
             }
         }
 

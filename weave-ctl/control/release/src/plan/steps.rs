@@ -46,13 +46,14 @@ pub(super) fn waves(servers: &mut [ServerChanges<'_>], levels: &[Level<'_>]) -> 
     waves.extend(servers.iter().map(ServerChanges::install));
 
     for level in levels {
-        waves.push(await_ready(
-            servers,
-            level
-                .awaited
-                .iter()
-                .map(|(replica, pause)| (*replica, *pause)),
-        ));
+        let awaited = level
+            .awaited
+            .iter()
+            .map(|(replica, pause)| (*replica, *pause));
+        // A replica must not be replaced after its twin has failed, however optional they are to others.
+        let is_dependency =
+            |name: &String| level.started.iter().all(|(_, started)| *started != name);
+        waves.push(await_ready(servers, awaited, is_dependency));
 
         let starts = servers.iter_mut().flat_map(|own| {
             let names = level
@@ -73,8 +74,8 @@ pub(super) fn waves(servers: &mut [ServerChanges<'_>], levels: &[Level<'_>]) -> 
         all.filter(move |(_, change)| change.is_ailing == is_ailing)
             .map(|(replica, _)| (replica, Duration::ZERO))
     };
-    waves.push(await_ready(servers, replicas(false)));
-    let ailing = await_ready(servers, replicas(true));
+    waves.push(await_ready(servers, replicas(false), |_| false));
+    let ailing = await_ready(servers, replicas(true), |_| false);
 
     waves.push(servers.iter_mut().flat_map(ServerChanges::finish).collect());
     waves.push(
@@ -88,9 +89,11 @@ pub(super) fn waves(servers: &mut [ServerChanges<'_>], levels: &[Level<'_>]) -> 
     waves
 }
 
+/// `is_dependency` says whether a service is only awaited for the sake of those that depend on it.
 fn await_ready<'r>(
     servers: &[ServerChanges<'_>],
     replicas: impl Iterator<Item = (Replica<'r>, Duration)>,
+    is_dependency: impl Fn(&String) -> bool,
 ) -> Wave {
     let mut grouped = BTreeMap::<_, BTreeMap<String, Expectation>>::new();
 
@@ -98,6 +101,7 @@ fn await_ready<'r>(
         let own = &servers[server].services[name];
         let expectation = Expectation {
             pause,
+            may_fail: own.service.is_optional && (own.service.is_job || is_dependency(name)),
             ..own.expectation.clone()
         };
         grouped

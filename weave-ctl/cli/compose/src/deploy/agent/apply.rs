@@ -21,7 +21,6 @@ pub(super) async fn apply(agent: &Agent<'_>, step: Step) -> Outcome {
 
     match step {
         Step::Supply(_) => bail!("Only the deploying machine can get an image."),
-        Step::NameImage { name, id } => images::tag(&id, &name).await,
         Step::Stage { share, services } => stage(agent, &share, &services).await,
         Step::FreeReserve => garbage::free_reserve(store),
 
@@ -130,7 +129,15 @@ async fn stage(agent: &Agent<'_>, share: &Share, services: &Services) -> Outcome
         store.write_draft(&render(agent, share, &BTreeMap::new(), &BTreeMap::new()).await?)?;
     let mut command = agent.compose_for(draft.path(), share).await?;
     command.args(["config", "--quiet"]);
-    crate::program::output(command).await.map(drop)
+    let Err(failure) = crate::program::output(command).await else {
+        return Ok(());
+    };
+
+    bail!(
+        "{}\nThat server has Compose {}. If it doesn't know a key, upgrade it.",
+        failure.text,
+        agent.compose().await?.version().await?
+    )
 }
 
 async fn prepare_run(

@@ -5,12 +5,13 @@ use std::time::Duration;
 use tokio::process::Command;
 use weave_docker::placement::UNLISTED_SUFFIX;
 use weave_release::container::{Container, ContainerState};
+use weave_release::model::Hook;
+use weave_release::share::Share;
 use weave_release::step::ContainerIds;
 
 use super::context::Agent;
 use super::process::{compose_without_model, docker, run};
-use super::waiting::while_saying;
-use crate::project::{Services, join};
+use crate::project::{Services, unescape};
 use crate::{Failure, Outcome, engine};
 
 /// Time in which the clients on all servers learn that a container has left its service, and finish
@@ -83,12 +84,7 @@ async fn compose_up(agent: &Agent<'_>, options: &[&str], services: &Services) ->
         .arg("--")
         .args(services);
 
-    while_saying(
-        agent,
-        &format!("Still starting {}", join(services, ", ")),
-        run(command),
-    )
-    .await
+    run(command).await
 }
 
 /// Compose also runs the services' `pre_stop` hooks.
@@ -96,15 +92,19 @@ pub(super) async fn stop_services(agent: &Agent<'_>, services: &Services) -> Out
     let mut command = compose(agent, services).await?;
     command.args(["stop", "--"]).args(services);
 
-    while_saying(
-        agent,
-        &format!("Still stopping {}", join(services, ", ")),
-        run(command),
-    )
-    .await
+    run(command).await
 }
 
 pub(super) async fn start(agent: &Agent<'_>, services: &Services, recreates: bool) -> Outcome {
+    // Not every version of Compose runs the hooks of a container that it replaces.
+    if recreates {
+        let shares = agent.store.all_shares()?;
+        let has_hooks = |container: &Container| {
+            services.contains(&container.service) && !pending_hooks(&shares, container).is_empty()
+        };
+        stop(agent, &select(agent, has_hooks).await?).await?;
+    }
+
     compose_up(
         agent,
         &[
@@ -174,7 +174,24 @@ pub(super) async fn drain(agent: &Agent<'_>, ids: &ContainerIds) -> Outcome {
     Ok(())
 }
 
-pub(super) async fn stop(containers: &[Container]) -> Outcome {
+/// Stops single containers, which Compose can't. Each runs the `pre_stop` hooks of its own release.
+pub(super) async fn stop(agent: &Agent<'_>, containers: &[Container]) -> Outcome {
+    let shares = agent.store.all_shares()?;
+
+    for container in containers {
+        let name = &container.service;
+
+        for hook in pending_hooks(&shares, container) {
+            // The container has to go all the same, above all in a rollback.
+            if let Err(failure) = run(hook_command(hook, &container.id)).await {
+                agent.say(&format!(
+                    "WARNING: A pre_stop hook of {name} has failed. {}",
+                    failure.text
+                ));
+            }
+        }
+    }
+
     for_all(
         "stop",
         containers
@@ -184,10 +201,57 @@ pub(super) async fn stop(containers: &[Container]) -> Outcome {
     .await
 }
 
+/// Returns the `pre_stop` hooks that a container has yet to run.
+fn pending_hooks<'a>(shares: &'a [Share], container: &Container) -> &'a [Hook] {
+    let name = &container.service;
+    let is_own =
+        |share: &&Share| container.revision.is_some() && share.revision(name) == container.revision;
+
+    match shares
+        .iter()
+        .find(is_own)
+        .and_then(|share| share.services.get(name))
+    {
+        Some(version) if container.state.is_running() => &version.definition().pre_stop,
+        _ => &[],
+    }
+}
+
+fn hook_command(hook: &Hook, container: &str) -> Command {
+    let mut command = docker(["exec"]);
+    command.args(hook.privileged.then_some("--privileged"));
+    command.args(
+        hook.user
+            .as_deref()
+            .map(|user| format!("--user={}", unescape(user))),
+    );
+    command.args(
+        hook.working_dir
+            .as_deref()
+            .map(|path| format!("--workdir={}", unescape(path))),
+    );
+
+    // Other users can read a command line.
+    for (name, value) in hook
+        .environment
+        .iter()
+        .filter_map(|(name, value)| Some((name, value.as_ref()?)))
+    {
+        command
+            .arg(format!("--env={name}"))
+            .env(name, unescape(value));
+    }
+
+    command
+        .arg(container)
+        .args(hook.command.iter().flatten().map(|word| unescape(word)));
+    command
+}
+
 pub(super) async fn remove(agent: &Agent<'_>, ids: &ContainerIds) -> Outcome {
     let containers = select(agent, |container| ids.contains(&container.id)).await?;
 
-    while_saying(agent, "Still stopping old containers", stop(&containers)).await?;
+    stop(agent, &containers).await?;
     for_all("rm", containers.iter()).await
 }
 
@@ -209,5 +273,5 @@ pub(super) async fn down(agent: &Agent<'_>, services: &Services, options: &[Stri
         .arg("--")
         .args(services);
 
-    while_saying(agent, "Still stopping containers", run(command)).await
+    run(command).await
 }

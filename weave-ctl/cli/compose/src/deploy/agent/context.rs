@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 
 use tokio::process::Command;
 use tokio::sync::OnceCell;
-use weave_client::output::note;
 use weave_docker::placement::REVISION_LABEL;
 use weave_release::directories::Directories;
 use weave_release::share::Share;
 
 use super::process::{compose_with_model, find_compose};
 use super::store::Store;
+use crate::deploy::link::Reporter;
+use crate::deploy::protocol::Report;
 use crate::engine;
 use crate::program::Compose;
 use crate::saved::SavedProject;
@@ -28,17 +29,24 @@ pub(super) struct Agent<'a> {
     pub store: Store,
     /// The server's key in `x-weave.hosts`.
     pub host: String,
+    pub reporter: Reporter,
     compose: OnceCell<Compose>,
     directories: OnceCell<Directories>,
 }
 
 impl<'a> Agent<'a> {
-    pub fn new(project: &'a str, env: &'a Env, host: String) -> Result<Self, Failure> {
+    pub fn new(
+        project: &'a str,
+        env: &'a Env,
+        host: String,
+        reporter: Reporter,
+    ) -> Result<Self, Failure> {
         Ok(Self {
             project,
             env,
             store: Store::of(project)?,
             host,
+            reporter,
             compose: OnceCell::new(),
             directories: OnceCell::new(),
         })
@@ -46,7 +54,7 @@ impl<'a> Agent<'a> {
 
     /// Prints a line for the user.
     pub fn say(&self, line: &str) {
-        note(&format!("{}: {line}", self.host));
+        self.reporter.send(&Report::Note(line.to_owned()));
     }
 
     pub async fn compose(&self) -> Result<&Compose, Failure> {

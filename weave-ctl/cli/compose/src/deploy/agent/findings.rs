@@ -30,6 +30,12 @@ pub(super) async fn answer(agent: &Agent<'_>, query: Query) -> Result<Findings, 
         findings.images.insert(reference, image);
     }
 
+    for name in query.tag_ages {
+        findings
+            .tag_ages
+            .insert(name.clone(), engine::tag_age(&name).await?);
+    }
+
     if !query.listening.is_empty() {
         let containers = engine::containers(agent.project).await?;
 

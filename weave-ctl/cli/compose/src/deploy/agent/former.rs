@@ -9,6 +9,7 @@ use weave_release::share::Share;
 
 use super::context::{Agent, COMPOSE_DIRECTORY_LABEL};
 use crate::deploy::cutting::{ServiceDraft, rename_variables};
+use crate::deploy::dialect::Dialect;
 use crate::engine::{self, ServiceContainer};
 use crate::files::{is_generated, is_missing};
 use crate::saved::HOST_FILE;
@@ -74,6 +75,7 @@ pub(super) async fn read(agent: &Agent<'_>) -> Result<Share, Failure> {
     };
     let files = &compose.selection.files;
     let project = compose.read(files).await?;
+    let dialect = Dialect::of(&compose, &project.document).await?;
 
     for container in &containers {
         let name = &container.facts.service;
@@ -85,6 +87,7 @@ pub(super) async fn read(agent: &Agent<'_>) -> Result<Share, Failure> {
         };
 
         let mut draft = ServiceDraft::of(&project, &project, name, service);
+        dialect.normalise(&mut draft.model);
         draft.share.image = Image {
             name: container.facts.image_name.clone(),
             is_built: service.build.is_some(),

@@ -104,21 +104,9 @@ pub(super) async fn clean(
     take_reserve(store)
 }
 
-/// Returns the hashes of the trees that some shares and the latest builds have, and of their files.
+/// Returns the hashes of the trees that some shares have, and of their files.
 fn needed_files(store: &Store, shares: &[Share]) -> Result<BTreeSet<String>, Failure> {
-    let mut state = store.state()?;
-    // The inputs of a build that has never been deployed would stay for ever.
-    state.build_inputs.retain(|service, _| {
-        shares
-            .iter()
-            .any(|share| share.services.contains_key(service))
-    });
-
-    let trees: BTreeSet<_> = shares
-        .iter()
-        .flat_map(Share::trees)
-        .chain(state.build_inputs.values().flatten())
-        .collect();
+    let trees: BTreeSet<_> = shares.iter().flat_map(Share::trees).collect();
     let mut needed = BTreeSet::new();
 
     for hash in trees {

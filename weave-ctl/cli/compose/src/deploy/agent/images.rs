@@ -1,34 +1,25 @@
-//! Builds, pulls, copies and removes images on a server.
+//! Pulls, names and removes images on a server, and lets the deploying machine build them.
 //!
 //! Each image of a kept release has a tag of its own, so that it survives when its name moves on, and
 //! `docker image prune`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::os::unix::fs::symlink;
-use std::path::PathBuf;
-use std::process::Stdio;
 
-use serde_json::{Value, json};
-use tempfile::TempDir;
-use tokio::io::AsyncWriteExt as _;
-use tokio::process::Command;
-use weave_release::image::{Image, keep_tag};
-use weave_release::share::Share;
-use weave_release::tree::resolve;
+use weave_docker_client::EngineAddress;
+use weave_docker_client::registry::{self, Login};
+use weave_release::image::{Image, keep_tag, with_tag};
+use weave_release::share::{ServiceShare, Share};
 
-use super::blobs::next_data;
 use super::context::Agent;
-use super::process::{docker, run, run_with};
-use super::snapshots::unpack_to;
+use super::process::{docker, run};
 use crate::deploy::frames::Frame;
 use crate::deploy::link::Link;
-use crate::deploy::protocol::{Build, Logins};
-use crate::deploy::references::entries;
-use crate::project::escape;
-use crate::{Failure, Outcome, cannot_change, engine};
+use crate::deploy::logins::login_for;
+use crate::deploy::protocol::{Pulled, Report, Response};
+use crate::deploy::tunnel;
+use crate::{Failure, Outcome, engine};
 
-async fn existing(reference: &str) -> Result<Image, Failure> {
+pub(super) async fn existing(reference: &str) -> Result<Image, Failure> {
     engine::image(reference)
         .await?
         .ok_or_else(|| failure!("Docker has no image {reference}."))
@@ -45,26 +36,14 @@ pub(super) async fn tag(id: &str, name: &str) -> Outcome {
     run(docker(["tag", id, name])).await
 }
 
-/// Gives an image that has just arrived its tag, by which a later release can also remove it.
-async fn keep(agent: &Agent<'_>, reference: &str) -> Result<Image, Failure> {
-    let image = existing(reference).await?;
-
-    tag(&image.id, &keep_tag(agent.project, &image.identity)).await?;
-    Ok(image)
-}
-
 /// Gives each image of some shares its tag, if the engine still has the image.
 pub(super) async fn keep_all(agent: &Agent<'_>, shares: &[Share]) -> Outcome {
     let tagged = engine::tags(&keep_tag(agent.project, "")).await?;
     let images = shares
         .iter()
         .flat_map(|share| share.services.values())
-        .map(|service| {
-            (
-                keep_tag(agent.project, &service.image.identity),
-                &service.image.id,
-            )
-        });
+        .flat_map(ServiceShare::images)
+        .map(|image| (keep_tag(agent.project, &image.identity), &image.id));
 
     for (name, id) in images.collect::<BTreeSet<_>>() {
         if !tagged.contains(&name) && engine::image(id).await?.is_some() {
@@ -133,187 +112,89 @@ async fn note_name(agent: &Agent<'_>, name: &str) -> Outcome {
 pub(super) async fn pull(
     agent: &Agent<'_>,
     reference: &str,
-    platform: Option<String>,
-    logins: &Logins,
-) -> Result<Image, Failure> {
+    platform: Option<&str>,
+    login: Option<Login>,
+) -> Result<Pulled, Failure> {
     note_name(agent, reference).await?;
+    let (url, tagged) = (engine::url(), with_tag(reference));
+    let login = login.or_else(|| login_for(reference)).unwrap_or_default();
 
-    let mut command = docker(["pull"]);
-    command
-        .args(platform.map(|platform| format!("--platform={platform}")))
-        .args(["--", reference]);
-    let _configuration = lend(agent, logins, &mut command)?;
+    let report = |done, total| agent.reporter.send(&Report::Bytes { done, total });
+    if let Err(error) = registry::pull(&url, &tagged, platform, &login, report).await {
+        let text = format!(
+            "Cannot pull {reference}. Docker reports an error:\n> {}",
+            error.to_string().replace('\n', "\n> ")
+        );
+        let is_refused = registry::refuses(&url, &tagged, &login)
+            .await
+            .unwrap_or(false);
 
-    let mut layers = 0;
-    let pulled = run_with(command, |line| {
-        if line.ends_with("Pull complete") {
-            layers += 1;
-            agent.say(&format!("{reference}: layer {layers}"));
-        }
-    });
-
-    pulled.await.map_err(|failure| {
-        failure!("Cannot pull {reference}. If it is private, run 'docker login' on this machine or on the server. {}", failure.text)
-    })?;
-    keep(agent, reference).await
-}
-
-pub(super) async fn build(
-    agent: &Agent<'_>,
-    builds: Vec<Build>,
-    logins: &Logins,
-) -> Result<BTreeMap<String, Image>, Failure> {
-    let workspace = agent.store.temporary_directory()?;
-    let mut project = json!({"name": agent.project});
-    let mut variables = BTreeMap::new();
-    let mut inputs_by_name = BTreeMap::new();
-    let mut trees_by_service = BTreeMap::new();
-
-    for Build {
-        service,
-        inputs,
-        mut model,
-        variables: own,
-        trees,
-    } in builds
-    {
-        for (pointer, (hash, path)) in &trees {
-            let root = workspace.path().join(hash.as_str());
-            if !root.exists() {
-                unpack_to(&agent.store, hash, &root)?;
-            }
-            if let Some(place) = model.pointer_mut(pointer) {
-                *place = json!(escape(&resolve(&root, path).to_string_lossy()));
-            }
-        }
-
-        for (key, secret) in entries(&model["secrets"]) {
-            project["secrets"][key] = secret.clone();
-        }
-        if let Some(name) = model["service"]["image"].as_str() {
-            note_name(agent, name).await?;
-            inputs_by_name.insert(name.to_owned(), inputs);
-        }
-        project["services"][&service] = model["service"].take();
-
-        variables.extend(own);
-        trees_by_service.insert(service, trees.into_values().map(|(hash, _)| hash).collect());
+        return if is_refused {
+            Ok(Pulled::Refused(text))
+        } else {
+            Err(Failure::error(text))
+        };
     }
 
-    agent
-        .store
-        .change_state(|state| state.build_inputs.extend(trees_by_service))?;
+    // The tag lets a later release remove the image. Even if it is there, this notes the time of the pull.
+    let image = existing(reference).await?;
+    run(docker([
+        "tag",
+        &image.id,
+        &keep_tag(agent.project, &image.identity),
+    ]))
+    .await?;
+    Ok(Pulled::Image(Box::new(image)))
+}
 
-    let draft = agent.store.write_draft(&project)?;
-    let mut command = agent.compose_for(draft.path(), &Share::default()).await?;
-    // BuildKit asks before it reads outside the current directory.
-    command
-        .args(["--progress", "plain", "build"])
-        .envs(variables)
-        .current_dir(workspace.path());
+/// Lets the deploying machine use the engine, until it closes the tunnel.
+pub(super) async fn open_engine(
+    agent: &Agent<'_>,
+    names: &BTreeSet<String>,
+    link: &mut Link,
+) -> Outcome {
+    let Some(address) = EngineAddress::parse(engine::url().as_str()) else {
+        bail!("DOCKER_HOST must begin with unix:// or tcp:// there.");
+    };
+    for name in names {
+        note_name(agent, name).await?;
+    }
 
-    let _configuration = lend(agent, logins, &mut command)?;
-    run_with(command, |line| agent.say(line))
+    let (end, carried) = tunnel::pair();
+    if link
+        .send(Frame::message(&Response::Ok(())).map_err(Failure::error)?)
         .await
-        .map_err(|failure| failure!("The build has failed. {}", failure.text))?;
-
-    let mut images = BTreeMap::new();
-    let mut builds = BTreeMap::new();
-    for (name, inputs) in inputs_by_name {
-        let image = keep(agent, &name).await?;
-
-        builds.insert(inputs, image.id.clone());
-        images.insert(name, image);
-    }
-
-    agent
-        .store
-        .change_state(|state| state.builds.extend(builds))?;
-    Ok(images)
-}
-
-/// Gives a command a temporary copy of the user's Docker configuration, with more logins.
-fn lend(
-    agent: &Agent<'_>,
-    logins: &Logins,
-    command: &mut Command,
-) -> Result<Option<TempDir>, Failure> {
-    if logins.is_empty() {
-        return Ok(None);
-    }
-
-    let own = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
-    let own = own.unwrap_or_else(|| std::env::home_dir().unwrap_or_default().join(".docker"));
-
-    let mut configuration: Value =
-        crate::saved::read_json(&own.join("config.json"))?.unwrap_or_default();
-    for (registry, login) in logins {
-        configuration["auths"][registry] = login.clone();
-        // An empty name keeps Docker from asking a credential helper instead.
-        configuration["credHelpers"][registry] = json!("");
-    }
-
-    let directory = agent.store.temporary_directory()?;
-    let path = directory.path();
-    weave_os::file::replace_private(
-        &path.join("config.json"),
-        configuration.to_string().as_bytes(),
-    )
-    .map_err(cannot_change(path))?;
-
-    for entry in fs::read_dir(&own)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter(|entry| entry.path().is_dir())
     {
-        symlink(entry.path(), path.join(entry.file_name())).map_err(cannot_change(path))?;
-    }
-
-    command.env("DOCKER_CONFIG", path);
-    Ok(Some(directory))
-}
-
-pub(super) async fn save_image(agent: &Agent<'_>, image: &Image, link: &mut Link) -> Outcome {
-    let name = keep_tag(agent.project, &image.identity);
-    tag(&image.id, &name).await?;
-
-    let mut child = docker(["save", &name])
-        .stdout(Stdio::piped())
-        .spawn()
-        .map_err(Failure::error)?;
-    while let Some(archive) = child.stdout.as_mut()
-        && let frame @ Frame::Data(_) = Frame::data_from(archive).await.map_err(Failure::error)?
-    {
-        if !link.send(frame).await {
-            bail!("The connection is lost.");
-        }
-    }
-
-    if !child.wait().await.map_err(Failure::error)?.success() {
-        bail!("Docker cannot export the image {name}.");
+        tokio::join!(tunnel::serve(&address, end), link.carry(carried));
     }
     Ok(())
 }
 
-pub(super) async fn load_image(agent: &Agent<'_>, identity: &str, link: &mut Link) -> Outcome {
-    let mut command = docker(["load", "--quiet"]);
-    let mut child = command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .spawn()
-        .map_err(Failure::error)?;
+pub(super) async fn keep_built(
+    agent: &Agent<'_>,
+    names: BTreeSet<String>,
+) -> Result<BTreeMap<String, Image>, Failure> {
+    let mut images = BTreeMap::new();
 
-    // If Docker stops reading, its exit status tells.
-    while let Some(part) = next_data(link).await?
-        && let Some(archive) = child.stdin.as_mut()
-        && archive.write_all(&part).await.is_ok()
-    {}
-
-    if !child.wait().await.map_err(Failure::error)?.success() {
-        bail!("Docker cannot import an image. Check that its disk isn't full.");
+    for name in names {
+        let image = existing(&name).await?;
+        tag(&image.id, &keep_tag(agent.project, &image.identity)).await?;
+        images.insert(
+            name,
+            Image {
+                is_built: true,
+                ..image
+            },
+        );
     }
-    existing(&keep_tag(agent.project, identity)).await.map(drop)
+
+    let builds = images
+        .iter()
+        .map(|(name, image)| (name.clone(), image.id.clone()));
+    agent
+        .store
+        .change_state(|state| state.builds.extend(builds))?;
+    Ok(images)
 }
 
 /// Removes the tags that deployments have added, and that neither these shares nor these identities
@@ -327,7 +208,8 @@ pub(super) async fn remove_unneeded(
     remove_tags(
         agent,
         services()
-            .map(|service| &service.image.identity)
+            .flat_map(ServiceShare::images)
+            .map(|image| &image.identity)
             .chain(identities),
     )
     .await?;
@@ -337,19 +219,26 @@ pub(super) async fn remove_unneeded(
     let before = (state.own_images.len(), state.builds.len());
     for name in state.own_images.clone() {
         let meaning = engine::image(&name).await?;
-        let is_needed = services().any(|service| service.definition().image == name)
-            || meaning
-                .as_ref()
-                .is_some_and(|image| identities.contains(&image.identity));
+        let is_needed = services().any(|service| {
+            service.definition().image == name
+                || service
+                    .further_images
+                    .iter()
+                    .any(|image| image.name == name)
+        }) || meaning
+            .as_ref()
+            .is_some_and(|image| identities.contains(&image.identity));
 
         if !is_needed && (meaning.is_none() || run(docker(["rmi", "--", &name])).await.is_ok()) {
             state.own_images.remove(&name);
         }
     }
 
-    state
-        .builds
-        .retain(|_, id| services().any(|service| service.image.id == *id));
+    state.builds.retain(|_, id| {
+        services()
+            .flat_map(ServiceShare::images)
+            .any(|image| image.id == *id)
+    });
     if before == (state.own_images.len(), state.builds.len()) {
         Ok(())
     } else {

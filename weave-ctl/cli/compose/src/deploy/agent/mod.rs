@@ -5,6 +5,7 @@
 //! requests on its standard input say. It decides nothing.
 
 mod apply;
+mod archive;
 mod blobs;
 mod command;
 mod containers;
@@ -35,7 +36,7 @@ pub use self::garbage::forget_secrets;
 use super::frames::{Frame, GREETING};
 use super::link::Link;
 use super::protocol::{LockMode, Opening, Request, Response, VERSION};
-use crate::{Env, Failure, Outcome};
+use crate::{Env, Failure, Outcome, engine};
 
 /// Time for which a step may go on when the deploying machine is gone. It spares the next command most
 /// half-replaced containers, and still lets it have the lock soon.
@@ -121,7 +122,7 @@ impl Session<'_> {
                     lock,
                 }),
                 _,
-            ) => return reply(self.open(host, lock).await),
+            ) => return reply(self.open(host, lock, link).await),
             (Some(request), Some(agent)) => (request, agent),
             _ => {
                 return reply::<()>(Err(failure!(
@@ -145,18 +146,32 @@ impl Session<'_> {
             Request::Pull {
                 reference,
                 platform,
-                logins,
-            } => reply(images::pull(agent, &reference, platform, &logins).await),
-            Request::Build { builds, logins } => reply(images::build(agent, builds, &logins).await),
-            Request::SaveImage(image) => reply(images::save_image(agent, &image, link).await),
-            Request::LoadImage { identity } => {
-                reply(images::load_image(agent, &identity, link).await)
+                login,
+            } => reply(images::pull(agent, &reference, platform.as_deref(), login).await),
+            Request::OpenEngine(names) => reply(images::open_engine(agent, &names, link).await),
+            Request::KeepBuilt(names) => reply(images::keep_built(agent, names).await),
+
+            Request::ListLayers(id) => reply(engine::layers(&id).await),
+            Request::CountLayers(layers) => reply(engine::common_layers(&layers).await),
+            Request::SaveImage { image, omitted } => {
+                reply(archive::save(agent, &image, omitted, link).await)
             }
+            Request::LoadImage { identity } => reply(archive::load(agent, &identity, link).await),
         }
     }
 
-    async fn open(&mut self, host: String, mode: LockMode) -> Result<Opening, Failure> {
-        let agent = self.agent.insert(Agent::new(self.project, self.env, host)?);
+    async fn open(
+        &mut self,
+        host: String,
+        mode: LockMode,
+        link: &Link,
+    ) -> Result<Opening, Failure> {
+        let agent = self.agent.insert(Agent::new(
+            self.project,
+            self.env,
+            host,
+            link.reporter.clone(),
+        )?);
 
         if mode != LockMode::None {
             self.lock = agent.store.lock(mode == LockMode::Wait).await?;

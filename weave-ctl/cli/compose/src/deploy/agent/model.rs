@@ -6,11 +6,13 @@ use std::path::PathBuf;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 use weave_docker::placement::REVISION_LABEL;
+use weave_release::image::keep_tag;
 use weave_release::model::StartCondition;
 use weave_release::share::{ServiceShare, Share};
 
 use super::context::{Agent, DIRECTORY_LABEL};
-use crate::deploy::references::{entries, path_references};
+use crate::deploy::dialect::make_readable;
+use crate::deploy::references::{entries, items_mut, path_references};
 use crate::networks::foreign_driver;
 use crate::project::{Network, escape};
 use crate::{Failure, host_networks};
@@ -34,11 +36,12 @@ pub(super) async fn render(
     for (name, service) in &share.services {
         let mut model = with_paths(agent, service, copies).await?;
         make_networks_external(&mut model, share, &ipam_driver)?;
+        make_readable(&mut model);
         let definition = &mut model["service"];
 
         definition["pull_policy"] = json!("never");
         if let Some(image) = images.get(name) {
-            definition["image"] = json!(image);
+            pin_images(definition, agent.project, service, image);
         }
         definition["labels"][REVISION_LABEL] = json!(share.revision(name));
         definition["labels"][DIRECTORY_LABEL] = json!(directory);
@@ -64,6 +67,31 @@ pub(super) async fn render(
     }
 
     Ok(project)
+}
+
+/// Replaces the names of a service's images by references that mean those of the release. `own` is that of
+/// the service's own image.
+fn pin_images(definition: &mut Value, project: &str, service: &ServiceShare, own: &str) {
+    let pin = |name: &mut Value| {
+        if *name == service.definition().image {
+            *name = json!(own);
+        } else if let Some(image) = service
+            .further_images
+            .iter()
+            .find(|image| *name == image.name)
+        {
+            *name = json!(keep_tag(project, &image.identity));
+        }
+    };
+
+    definition["image"] = json!(own);
+    items_mut(definition, "pre_start")
+        .filter_map(|hook| hook.get_mut("image"))
+        .for_each(pin);
+    items_mut(definition, "volumes")
+        .filter(|mount| mount["type"] == "image")
+        .filter_map(|mount| mount.get_mut("source"))
+        .for_each(pin);
 }
 
 /// Returns a service's model with this server's paths.

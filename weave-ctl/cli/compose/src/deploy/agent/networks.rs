@@ -85,7 +85,7 @@ pub(super) async fn remove(agent: &Agent<'_>, names: &BTreeSet<String>) -> Outco
     for network in names {
         let attached =
             containers::select(agent, |container| container.networks.contains(network)).await?;
-        containers::stop(&attached).await?;
+        containers::stop(agent, &attached).await?;
 
         for container in attached {
             run(docker([

@@ -48,10 +48,8 @@ pub(super) struct HostState {
     pub manifest: Manifest,
     /// The tree that each live path has received in full.
     pub installed: BTreeMap<PathBuf, Option<ContentHash>>,
-    /// ID of the image for each hash of a build's inputs.
+    /// ID of the image that was last built under each name.
     pub builds: BTreeMap<String, String>,
-    /// Trees of each service's last build. They are kept so that the next upload is small.
-    pub build_inputs: BTreeMap<String, BTreeSet<ContentHash>>,
     /// Names of images that were not here before a deployment brought them.
     pub own_images: BTreeSet<String>,
 }

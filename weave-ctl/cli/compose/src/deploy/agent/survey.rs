@@ -57,7 +57,6 @@ pub(super) async fn survey(agent: &Agent<'_>) -> Result<Survey, Failure> {
         edited_snapshots: snapshots::edited(&agent.store, shares.values().flat_map(Share::trees))?,
         is_disk_full: blobs::free_space(&agent.store).is_some_and(|bytes| bytes < SPACE_TO_GO_BACK),
         installed: state.installed,
-        builds: state.builds,
         machine,
         architecture,
         cluster,

@@ -7,17 +7,16 @@ use weave_release::container::ContainerState;
 use weave_release::health::{Expectation, Observation, Verdict};
 
 use super::context::Agent;
-use super::process::{docker, run_with};
+use super::process::docker;
 use crate::Outcome;
+use crate::deploy::process::run_with;
+use crate::deploy::protocol::Report;
 use crate::engine::{self, ServiceContainer};
 use crate::project::{Services, join};
 
 /// Bounds of the time between two looks at the containers, which grows with the wait.
 const SHORTEST_INTERVAL: Duration = Duration::from_millis(50);
 const LONGEST_INTERVAL: Duration = Duration::from_secs(1);
-/// Time until the first report on a wait, and between later ones.
-const FIRST_REPORT: Duration = Duration::from_secs(3);
-const REPORT_INTERVAL: Duration = Duration::from_secs(20);
 /// Number of a failed container's last lines that are shown.
 const LOG_LINES: &str = "20";
 
@@ -27,7 +26,7 @@ pub(super) async fn await_ready(
     expectations: &BTreeMap<String, Expectation>,
 ) -> Outcome {
     let start = Instant::now();
-    let mut next_report = FIRST_REPORT;
+    let mut failed = Services::new();
     let mut initial_restarts = BTreeMap::new();
 
     loop {
@@ -63,6 +62,13 @@ pub(super) async fn await_ready(
                 match expectation.judge(&facts, seen) {
                     Verdict::Ready => {}
                     Verdict::Undecided => undecided.extend([name.clone()]),
+                    Verdict::Failed(problem) if expectation.may_fail => {
+                        if failed.insert(name.clone()) {
+                            agent.say(&format!(
+                                "WARNING: {name} {problem}. No service requires it."
+                            ));
+                        }
+                    }
                     Verdict::Failed(problem) => {
                         bail!("{name} {problem}.{}", last_lines(container).await)
                     }
@@ -73,30 +79,12 @@ pub(super) async fn await_ready(
         if undecided.is_empty() {
             return Ok(());
         }
-        if start.elapsed() >= next_report {
-            agent.say(&format!("Waiting for {}", join(&undecided, ", ")));
-            next_report += REPORT_INTERVAL;
+        if undecided.len() < expectations.len() {
+            agent
+                .reporter
+                .send(&Report::Status(format!("only {}", join(&undecided, ", "))));
         }
         tokio::time::sleep((start.elapsed() / 20).clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL)).await;
-    }
-}
-
-/// Repeats a line for the user, for as long as `work` takes.
-pub(super) async fn while_saying(
-    agent: &Agent<'_>,
-    line: &str,
-    work: impl Future<Output = Outcome>,
-) -> Outcome {
-    let reports = async {
-        loop {
-            tokio::time::sleep(REPORT_INTERVAL / 2).await;
-            agent.say(line);
-        }
-    };
-
-    tokio::select! {
-        outcome = work => outcome,
-        never = reports => never,
     }
 }
 
@@ -105,6 +93,7 @@ async fn last_lines(container: &ServiceContainer) -> String {
     let mut lines: Vec<String> = Vec::new();
     let read = run_with(
         docker(["logs", "--tail", LOG_LINES, &container.facts.id]),
+        0,
         |line| lines.push(format!("\n> {line}")),
     )
     .await;

@@ -11,15 +11,6 @@ use weave_release::tree::{ContentHash, Tree, TreeEntry, resolve};
 use crate::Failure;
 use crate::deploy::disk::{access_of, hash_file};
 
-/// What to do with an entry of a directory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Visit {
-    Include,
-    Skip,
-    /// Include a directory only if something in it is included.
-    Search,
-}
-
 pub(in crate::deploy) enum Content {
     File(PathBuf),
     /// A [`Tree`] in JSON.
@@ -29,7 +20,7 @@ pub(in crate::deploy) enum Content {
 #[derive(Default)]
 pub(in crate::deploy) struct Contents {
     by_hash: BTreeMap<ContentHash, Content>,
-    /// Several services often build or mount the same directory.
+    /// Several services often mount the same directory.
     hashes: BTreeMap<PathBuf, ContentHash>,
 }
 
@@ -38,17 +29,17 @@ impl Contents {
         self.by_hash.get(hash)
     }
 
-    /// Reads a file, or a directory with the entries that `choose` accepts by their relative paths.
+    /// Reads a file, or a directory with the entries that `is_included` accepts by their relative paths.
     /// Like Docker, this follows a link at the root, and no other.
     pub(super) fn read_tree(
         &mut self,
         root: &Path,
-        mut choose: impl FnMut(&Path) -> Visit,
+        mut is_included: impl FnMut(&Path) -> bool,
     ) -> Result<Tree, Failure> {
         let mut tree = Tree::new();
         let metadata = fs::metadata(root).map_err(cannot_read(root))?;
 
-        self.read_entry(root, Path::new(""), &metadata, &mut choose, &mut tree)?;
+        self.read_entry(root, Path::new(""), &metadata, &mut is_included, &mut tree)?;
         Ok(tree)
     }
 
@@ -57,7 +48,7 @@ impl Contents {
         root: &Path,
         relative: &Path,
         metadata: &Metadata,
-        choose: &mut impl FnMut(&Path) -> Visit,
+        is_included: &mut impl FnMut(&Path) -> bool,
         tree: &mut Tree,
     ) -> Result<(), Failure> {
         let path = resolve(root, relative);
@@ -73,7 +64,7 @@ impl Contents {
                 hash: self.add_file(&path)?,
             }
         } else if metadata.is_dir() {
-            self.read_directory(root, relative, choose, tree)?;
+            self.read_directory(root, relative, is_included, tree)?;
             TreeEntry::Directory { access }
         } else {
             // Sockets, pipes and devices mean nothing on another machine.
@@ -88,7 +79,7 @@ impl Contents {
         &mut self,
         root: &Path,
         relative: &Path,
-        choose: &mut impl FnMut(&Path) -> Visit,
+        is_included: &mut impl FnMut(&Path) -> bool,
         tree: &mut Tree,
     ) -> Result<(), Failure> {
         let directory = resolve(root, relative);
@@ -97,8 +88,7 @@ impl Contents {
             let entry = entry.map_err(cannot_read(&directory))?;
             let child = relative.join(entry.file_name());
 
-            let visit = choose(&child);
-            if visit == Visit::Skip {
+            if !is_included(&child) {
                 continue;
             }
             if child.to_str().is_none() {
@@ -109,20 +99,13 @@ impl Contents {
             }
 
             let metadata = entry.metadata().map_err(cannot_read(&entry.path()))?;
-            let before = tree.len();
-            if visit == Visit::Include || (metadata.is_dir() && fs::read_dir(entry.path()).is_ok())
-            {
-                self.read_entry(root, &child, &metadata, choose, tree)?;
-            }
-            if visit == Visit::Search && tree.len() == before + 1 {
-                tree.remove(&child);
-            }
+            self.read_entry(root, &child, &metadata, is_included, tree)?;
         }
 
         Ok(())
     }
 
-    pub(super) fn add_file(&mut self, path: &Path) -> Result<ContentHash, Failure> {
+    fn add_file(&mut self, path: &Path) -> Result<ContentHash, Failure> {
         if let Some(hash) = self.hashes.get(path) {
             return Ok(hash.clone());
         }
@@ -143,6 +126,6 @@ impl Contents {
     }
 }
 
-pub(super) fn cannot_read(path: &Path) -> impl Fn(io::Error) -> Failure {
+pub(in crate::deploy) fn cannot_read(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| failure!("Cannot read {}: {error}", path.display())
 }

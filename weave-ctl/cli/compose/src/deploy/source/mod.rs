@@ -1,11 +1,10 @@
 //! The project on the deploying machine, as Compose resolves it.
 //!
 //! weave reads no Compose file and no `.env`. It only takes Compose's model apart: into a share for
-//! each server, the files that services mount ([`mounts`]), and the inputs of [`builds`].
+//! each server, and the files that services mount ([`mounts`]).
 
 mod builds;
 mod contents;
-mod dockerignore;
 mod git;
 mod mounts;
 mod paths;
@@ -15,18 +14,19 @@ mod settings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use weave_release::goal::{Checkout, ImageSource, ProjectIdentity, PullPolicy, Sources};
+use weave_release::goal::{Checkout, ProjectIdentity, Sources};
 use weave_release::share::{ServiceShare, Share};
 use weave_release::snapshot::Snapshot;
 use weave_release::tree::resolve;
 
-pub(super) use self::builds::Recipe;
-use self::builds::{BuildReader, builder_of};
-pub(super) use self::contents::{Content, Contents};
+use self::builds::Builders;
+pub(super) use self::builds::Builds;
+pub(super) use self::contents::{Content, Contents, cannot_read};
 pub(super) use self::git::ignored;
 use self::mounts::MountReader;
 use self::reader::ProjectReader;
-use super::cutting::{self, ServiceDraft};
+use super::cutting::{self, ServiceDraft, rename_variables};
+use super::dialect::{self, Dialect};
 use super::disk::{is_this_machine, private_hash};
 use crate::host_map::{HostMap, short_name};
 use crate::placement::{Placement, ServiceChoice};
@@ -80,8 +80,7 @@ pub(super) struct Source {
 /// The files and the builds that go with a release.
 #[derive(Default)]
 pub(super) struct Bundle {
-    /// How to build each image that the project builds, by its name.
-    pub recipes: BTreeMap<String, Recipe>,
+    pub builds: Builds,
     pub contents: Contents,
     /// Read-only files that Git doesn't track, relative to the project's directory.
     private: BTreeSet<PathBuf>,
@@ -130,6 +129,7 @@ impl Source {
         .await?;
 
         source.check_placement()?;
+        dialect::check_keys(&source.selected.document)?;
 
         let listed = source.hosts.services(|_| true);
         source
@@ -199,7 +199,7 @@ impl Source {
         Ok(())
     }
 
-    /// Reads the files and the builds of the selected services that `is_wanted` accepts, and divides those
+    /// Reads the files of the selected services that `is_wanted` accepts, and divides those
     /// services among the servers.
     pub async fn read(
         &self,
@@ -207,9 +207,10 @@ impl Source {
     ) -> Result<(Sources, Bundle), Failure> {
         let checkout = self.reader.checkout_access()?;
         let mut contents = Contents::default();
-        let mut services = BTreeMap::new();
+        let dialect = Dialect::of(&self.reader.compose, &self.selected.document).await?;
 
         let mut mounts = MountReader::new(self.directory(), &self.whole, checkout, &mut contents)?;
+        let mut drafts = Vec::new();
         for (name, service) in self
             .selected
             .services
@@ -218,31 +219,33 @@ impl Source {
         {
             let mut draft = ServiceDraft::of(&self.selected, &self.whole, name, service);
 
+            dialect.normalise(&mut draft.model);
             draft.share.files = mounts.read_all(&draft.model)?;
-            draft.share.variables = self.reader.variables_of(&mut draft.model).await?;
-            services.insert(name, draft.finish(name)?);
+            drafts.push((name, rename_variables(&mut draft.model), draft));
         }
         let mounted = mounts.found;
 
-        let mut builds = BuildReader {
-            reader: &self.reader,
-            projects: self.projects(),
-            checkout,
-            contents: &mut contents,
-            recipes: BTreeMap::new(),
-        };
-        for service in services.values() {
-            builds.add(&service.definition().image, &[]).await?;
+        let originals = drafts.iter().flat_map(|(_, renamed, _)| renamed.values());
+        let values = self
+            .reader
+            .secret_variables(originals.map(String::as_str).collect())
+            .await?;
+        let mut services = BTreeMap::new();
+        for (name, renamed, mut draft) in drafts {
+            draft.share.variables = renamed
+                .into_iter()
+                .filter_map(|(own, original)| Some((own, values.get(&original)?.clone())))
+                .collect();
+            services.insert(name, draft.finish(name)?);
         }
-        let recipes = builds.recipes;
 
         let mut sources = Sources {
             listings: mounted.listings,
             ..self.divide(&services)?
         };
-        for (name, recipe) in &recipes {
-            sources.images.entry(name.clone()).or_default().recipe = Some(recipe.planned.clone());
-        }
+        let builds = self
+            .builders()
+            .builds(&self.reader, sources.images.keys())?;
         sources.checkout.commit = git::head(self.directory())?;
         sources.checkout.compose_files = self.reader.compose_files();
         sources.checkout.ignored_overrides = self.reader.ignored_overrides()?;
@@ -250,7 +253,7 @@ impl Source {
         Ok((
             sources,
             Bundle {
-                recipes,
+                builds,
                 contents,
                 private: mounted.private,
                 withheld: mounted.withheld,
@@ -276,15 +279,11 @@ impl Source {
             }
         }
 
-        let mut sources = self.divide(&services)?;
-        for (name, image) in &mut sources.images {
-            image.recipe = builder_of(self.projects(), name).map(|_| Default::default());
-        }
-        Ok(sources)
+        self.divide(&services)
     }
 
-    fn projects(&self) -> [&Project; 2] {
-        [&self.selected, &self.whole]
+    fn builders(&self) -> Builders<'_> {
+        Builders::of(&self.selected, &self.whole)
     }
 
     fn divide(&self, services: &BTreeMap<&String, ServiceShare>) -> Result<Sources, Failure> {
@@ -292,6 +291,7 @@ impl Source {
         let outline = cutting::outline(&self.whole);
         let mut sources = Sources {
             selection: self.is_partial.then(|| selected.clone()),
+            images: self.builders().image_sources(&self.selected, services)?,
             ..Sources::default()
         };
 
@@ -315,24 +315,6 @@ impl Source {
             sources.shares.insert(host.clone(), share);
         }
 
-        for (name, service) in services {
-            let policy = match self.selected.services[*name].pull_policy.as_deref() {
-                None => PullPolicy::Unspecified,
-                Some("never") => PullPolicy::Never,
-                Some("missing" | "if_not_present") => PullPolicy::Missing,
-                Some("build") => PullPolicy::Build,
-                Some(_) => PullPolicy::Always,
-            };
-
-            let image = sources
-                .images
-                .entry(service.definition().image.clone())
-                .or_insert(ImageSource {
-                    pull_policy: policy,
-                    recipe: None,
-                });
-            image.pull_policy = image.pull_policy.max(policy);
-        }
         Ok(sources)
     }
 

@@ -14,7 +14,7 @@ use serde_json::Value;
 use weave_release::share::MountedTree;
 use weave_release::tree::{Access, ContentHash, Tree, change_access, in_project, resolve, spelled};
 
-use super::contents::{Contents, Visit, cannot_read};
+use super::contents::{Contents, cannot_read};
 use super::git::Listing;
 use crate::Failure;
 use crate::deploy::disk::{access_of, is_unreadable};
@@ -37,6 +37,8 @@ pub(super) struct MountReader<'a> {
     checkout: Access,
     /// Absolute paths that some service mounts writable.
     writable: BTreeSet<PathBuf>,
+    /// Paths that volumes are bound to, relative to the project's directory. A volume can't follow a snapshot.
+    bound: BTreeSet<PathBuf>,
     known: BTreeMap<PathBuf, MountedTree>,
     contents: &'a mut Contents,
     pub found: MountedFiles,
@@ -55,7 +57,19 @@ impl<'a> MountReader<'a> {
             .flat_map(|service| &service.volumes);
         let sources = mounts
             .filter(|mount| mount.is_writable())
-            .filter_map(|mount| mount.source());
+            .filter_map(|mount| mount.source())
+            .map(|source| {
+                project
+                    .volumes
+                    .get(source)
+                    .and_then(|volume| volume.as_ref()?.device())
+                    .unwrap_or(source)
+            });
+        let devices = project
+            .volumes
+            .values()
+            .flatten()
+            .filter_map(|volume| volume.device());
         let relative: BTreeSet<PathBuf> = sources
             .filter(|source| source.starts_with('.'))
             .filter_map(in_project)
@@ -79,6 +93,7 @@ impl<'a> MountReader<'a> {
                 .iter()
                 .map(|path| resolve(directory, path))
                 .collect(),
+            bound: devices.filter_map(in_project).collect(),
             known: BTreeMap::new(),
             checkout,
             contents,
@@ -124,8 +139,9 @@ impl<'a> MountReader<'a> {
             _ => return Ok(mount),
         };
         mount.is_file = metadata.is_file();
-        mount.is_live =
-            self.is_writable(&root) || self.writable.iter().any(|path| path.starts_with(&root));
+        mount.is_live = self.is_writable(&root)
+            || self.bound.contains(relative)
+            || self.writable.iter().any(|path| path.starts_with(&root));
 
         // A secret beside writable code has to arrive, although Git ignores it.
         let is_ignored = listing
@@ -155,15 +171,15 @@ impl<'a> MountReader<'a> {
             let is_writable = writable.iter().any(|outer| path.starts_with(outer));
 
             if entry.ends_with(".git") {
-                Visit::Skip
+                false
             } else if is_writable
                 && (is_ignored || is_unreadable(&path))
                 && !is_empty_directory(&path)
             {
                 withheld.push(relative.join(entry));
-                Visit::Skip
+                false
             } else {
-                Visit::Include
+                true
             }
         })?;
         self.found.withheld.extend(withheld);

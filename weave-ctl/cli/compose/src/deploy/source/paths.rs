@@ -84,7 +84,9 @@ impl LocalPaths {
                 let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
 
                 *text = match keys[..] {
-                    ["services", _, "volumes", "source"] | ["secrets" | "configs", _, "file"] => {
+                    ["services", _, "volumes", "source"]
+                    | ["secrets" | "configs", _, "file"]
+                    | ["volumes", _, "driver_opts", "device"] => {
                         escape(&self.as_spelled(&unescape(text)))
                     }
                     ["services", _, "build", ..] => without_marks(text),
@@ -124,14 +126,6 @@ impl LocalPaths {
         }
 
         without_marks(&text)
-    }
-
-    /// Returns the path on this machine for one that is spelled as in a share.
-    pub fn locate(&self, path: &str) -> PathBuf {
-        match path.strip_prefix("~/") {
-            Some(rest) => resolve(&self.home, rest),
-            None => resolve(&self.directory, path),
-        }
     }
 }
 

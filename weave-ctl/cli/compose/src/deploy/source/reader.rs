@@ -10,7 +10,6 @@ use weave_release::tree::Access;
 use super::contents::cannot_read;
 use super::git::{self, Listing};
 use super::paths::{self, LocalPaths};
-use crate::deploy::cutting::rename_variables;
 use crate::deploy::disk::access_of;
 use crate::files::ComposeFiles;
 use crate::host_map::HostMap;
@@ -69,26 +68,37 @@ impl ProjectReader {
         Ok((self.paths.portable(project)?, hosts))
     }
 
-    /// Returns the values of the secrets and configs in a model that come from variables.
-    pub async fn variables_of(
+    /// Returns the values of the variables from which secrets and configs come.
+    pub async fn secret_variables(
         &self,
-        model: &mut serde_json::Value,
+        names: BTreeSet<&str>,
     ) -> Result<BTreeMap<String, String>, Failure> {
-        let originals = rename_variables(model);
-        if originals.is_empty() {
-            return Ok(originals);
+        if names.is_empty() {
+            return Ok(BTreeMap::new());
         }
 
-        let ProjectReader { compose, files, .. } = self;
-        let values = compose
-            .variables(&files.sources, originals.values().map(String::as_str))
+        let values = self
+            .compose
+            .variables(&self.files.sources, names.iter().copied())
             .await?;
+        if let Some(name) = names.iter().find(|name| !values.contains_key(**name)) {
+            bail!("A secret or config needs the variable {name}. Set it in your shell or in .env.");
+        }
+        Ok(values
+            .into_iter()
+            .map(|(name, value)| (name, paths::without_marks(&value)))
+            .collect())
+    }
 
-        let pairs = originals.into_iter().map(|(own, original)| match values.get(&original) {
-            Some(value) => Ok((own, paths::without_marks(value))),
-            None => Err(failure!("A secret or config needs the variable {original}. Set it in your shell or in .env.")),
-        });
-        pairs.collect()
+    /// Returns Compose and its files as the user would run it.
+    pub fn unmarked(&self) -> (Compose, Vec<PathBuf>) {
+        let mut compose = self.compose.clone();
+        compose.environment.clear();
+        if let Some(directory) = &mut compose.selection.directory {
+            directory.clone_from(&self.paths.directory);
+        }
+
+        (compose, self.source_paths().collect())
     }
 
     /// Reads a project that may lack variables, such as its secrets.
