@@ -134,6 +134,7 @@ fn rare_sequences_keep_the_rules() {
     let seeds = [
         (25_299, "a rollback follows an interrupted move"),
         (52_929, "a rollback keeps an image, but not its data"),
+        (53_081, "what ran before the first release is forgotten"),
         (54_624, "an anonymous volume loses its container"),
         (57_186, "a move fails after an interrupted one"),
         (62_835, "a service of unknown version has moved"),

@@ -191,7 +191,14 @@ impl Arrival<'_> {
             // The networks that plain Compose may use again are new ones.
             let has_new_networks =
                 release.number == FORMER && !self.world.servers[0].directories.is_in_store;
+            let is_forgotten = release.number == FORMER
+                && self
+                    .command
+                    .members
+                    .iter()
+                    .any(|server| !release.servers.contains(server));
             let may_go = self.command.incident.is_some()
+                || is_forgotten
                 || kept.contains(service)
                 || (release.vague.contains(service) && release.number != FORMER)
                 || has_new_networks;
