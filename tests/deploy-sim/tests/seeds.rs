@@ -141,6 +141,18 @@ fn rare_sequences_keep_the_rules() {
         (67_936, "two shares differ only in their replicas"),
         (70_839, "a new replica fails under --keep"),
         (
+            71_002,
+            "a server goes away while a rollback moves a service from it",
+        ),
+        (
+            74_619,
+            "data is on a revoked server, and its service on an absent one",
+        ),
+        (
+            75_216,
+            "an undo removes a service that an interrupted command has started",
+        ),
+        (
             75_217,
             "an interrupted upgrade is followed by a broken release",
         ),

@@ -78,7 +78,7 @@ fn verify(context: &Context<'_>, destination: &Destination) -> Result<(), Refusa
 /// Returns whether a service has been allowed to go on without some data.
 fn is_given_up(context: &Context<'_>, shares: &[Share], record: &DataRecord) -> bool {
     let holder = context.server(&record.machine);
-    let is_placed = holder.is_some_and(|server| shares[server.index].places(&record.service));
+    let is_removed = holder.is_some_and(|server| !shares[server.index].places(&record.service));
     let is_left_alone =
         holder.is_some_and(|server| shares[server.index].left_alone.contains(&record.service));
 
@@ -102,5 +102,5 @@ fn is_given_up(context: &Context<'_>, shares: &[Share], record: &DataRecord) -> 
         && !is_left_alone
         && !is_claimed
         && !is_mounted
-        && (is_deployed || (record.place.is_anonymous() && !is_placed))
+        && (is_deployed || (record.place.is_anonymous() && is_removed))
 }

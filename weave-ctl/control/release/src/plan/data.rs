@@ -68,6 +68,7 @@ impl DataGuard<'_> {
                 }
                 kept.insert(name);
             }
+            kept.extend(self.spare_unnamed_volumes(shares));
             return Ok(kept);
         }
 
@@ -85,6 +86,43 @@ impl DataGuard<'_> {
         } else {
             Err(Refusal::Downgrade(downgrades))
         }
+    }
+
+    /// An undo may remove what the failed release has created, but not a container that it has found, and
+    /// that alone leads to an anonymous volume. Returns the services that stay for that reason.
+    fn spare_unnamed_volumes(&self, shares: &mut [Share]) -> Services {
+        let mut spared = Services::new();
+
+        for record in self
+            .context
+            .history
+            .data
+            .iter()
+            .filter(|record| record.place.is_anonymous())
+        {
+            let name = &record.service;
+
+            if let Some(server) = self.context.server(&record.machine)
+                && server.presence(name, &record.place) == Presence::Data
+                && !shares.iter().any(|share| share.places(name))
+            {
+                let share = &mut shares[server.index];
+                share.left_alone.insert(name.clone());
+                share
+                    .services
+                    .extend(server.running_version(name).map(|version| {
+                        (
+                            name.clone(),
+                            ServiceShare {
+                                is_dormant: true,
+                                ..version.clone()
+                            },
+                        )
+                    }));
+                spared.insert(name.clone());
+            }
+        }
+        spared
     }
 
     pub fn records_of<'r>(

@@ -51,6 +51,16 @@ impl Rollout<'_> {
         };
         ledger.set_data(data);
 
+        // Until a service has stopped on a server that it leaves, a command without that server must know of it.
+        let is_leaving = |claim: &&DataRecord| {
+            self.context.server(&claim.machine).is_some_and(|server| {
+                server.runs(&claim.service)
+                    && !self.destination.shares[server.index].places(&claim.service)
+            }) && !ledger.data.iter().any(|record| record.is_about(claim))
+        };
+        let leaving = Vec::from_iter(history.claims.iter().filter(is_leaving).cloned());
+        ledger.claims.extend(leaving);
+
         let restarted = changes
             .iter()
             .flatten()
