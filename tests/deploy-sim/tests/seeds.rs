@@ -156,6 +156,11 @@ fn rare_sequences_keep_the_rules() {
             75_217,
             "an interrupted upgrade is followed by a broken release",
         ),
+        (79_136, "a downgrade on another server is interrupted"),
+        (
+            81_334,
+            "a tool upgrades a service in the middle of its move",
+        ),
         (88_399, "a service of unknown version is down"),
         (94_162, "a share is lost while its containers change"),
         (96_714, "the only share has another number of replicas"),

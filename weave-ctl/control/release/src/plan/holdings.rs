@@ -258,8 +258,9 @@ fn recorded(context: &Context<'_>) -> Vec<DataRecord> {
 
 fn has_come_true(context: &Context<'_>, claim: &DataRecord, hindsight: Hindsight) -> bool {
     // Without a container to show it, the safe guess is that the newer of two images has run.
+    // The data may be a copy from another server.
     let is_downgrade = context.history.data.iter().any(|record| {
-        record.is_about(claim)
+        (&record.service, &record.place) == (&claim.service, &claim.place)
             && claim
                 .image
                 .as_ref()
@@ -345,9 +346,13 @@ fn is_left_over(
         .filter(|record| record.service == container.service)
         .peekable();
     let has_moved = own.peek().is_some() && own.all(|record| record.machine != server.machine);
+    let mut claims = context.history.claims.iter();
+    let has_arrived =
+        claims.any(|claim| claim.service == container.service && claim.machine == server.machine);
 
     has_moved
-        && (!container.state.is_running() || server.ledger.sequence < context.history.sequence)
+        && (!container.state.is_running()
+            || (!has_arrived && server.ledger.sequence < context.history.sequence))
 }
 
 /// Lets what the engine shows correct the records.
