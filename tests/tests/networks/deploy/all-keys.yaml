@@ -56,7 +56,7 @@ services:
     pid: host
     pids_limit: 10
     platform: linux/amd64
-    ports: ["80", "127.0.0.1:81:81/udp", "8000-8001:90-91", "9000-9005:92", {target: 1, published: "0", mode: host}, "[::1]:6001:6001"]
+    ports: ["80", "127.0.0.1:81:81/udp", "8000-8001:90-91", "9000-9005:92", {target: 1, published: "0", mode: host, protocol: tcp}, "[::1]:6001:6001"]
     privileged: true
     read_only: true
     restart: "no"

@@ -22,7 +22,7 @@ services:
     use_api_socket: true
     post_start: [{command: touch /a, user: root, environment: {A: b}}]
     pre_stop: [{command: [a], privileged: true, working_dir: /}]
-    ports: [{target: 7, name: echo, app_protocol: http}]
+    ports: [{target: 7, mode: host, protocol: tcp, name: echo, app_protocol: http}]
     networks: {default: {gw_priority: 1, interface_name: e0, driver_opts: {a: b}}}
     volumes:
       - {type: volume, source: v, target: /sub, volume: {subpath: x}}

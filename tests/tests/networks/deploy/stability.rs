@@ -37,7 +37,7 @@ is "$(version h2 backup) $(h2 'docker run --rm --net none postgres sh -c "echo \
 
 h1 'docker import -c "ENV VERSION=3" image.tar postgres'
 release 2; weave up; said 'db: changed environment'; is "$(version h1 db)" 1
-h1 'docker system prune -af'; release 3; weave up; is "$(version h1 db)" 1
+h1 'docker system prune -af; docker import image.tar box'; release 3; weave up; is "$(version h1 db)" 1
 
 h1 'docker import -c "ENV VERSION=4" image.tar postgres'; sed -i 's/image: postgres,/& pull_policy: never,/' compose.yaml
 weave pull db; weave up; is "$(version h1 db)" 4
