@@ -35,7 +35,7 @@ pub struct ImageDetails<C = ImageSettings> {
     pub metadata: ImageMetadata,
 }
 
-/// What an engine has noted about an image.
+/// An engine's own metadata about an image.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ImageMetadata {

@@ -118,7 +118,7 @@ printf 'FROM box\nCOPY large x* /app/\nCOPY version /\n' >code/Dockerfile; echo 
 weave up
 "#;
 
-/// What is timed in each project, in an order that can be repeated: a name, and a script.
+/// The commands that are timed in each project, in an order that can be repeated: a name, and a script.
 const COMPOSE_COMMANDS: [(&str, &str); 14] = [
     ("up without a change", "weave up"),
     ("up --dry-run", "weave up --dry-run"),

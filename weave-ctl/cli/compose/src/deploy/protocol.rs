@@ -85,7 +85,7 @@ pub(super) enum Pulled {
 pub(super) enum Report {
     /// A line that stays.
     Note(String),
-    /// What the step is doing now.
+    /// The present state of the step, which the next one replaces.
     Status(String),
     Bytes {
         done: u64,

@@ -17,7 +17,7 @@ use crate::deploy::references::{entries, items};
 use crate::program::Compose;
 use crate::project::{Project, quoted, unescape};
 
-/// What Compose needs to build a project's images.
+/// The program, files and service names with which Compose builds a project's images.
 #[derive(Default)]
 pub(in crate::deploy) struct Builds {
     pub compose: Compose,
