@@ -87,7 +87,8 @@ impl Shop {
     }
 
     /// Returns the states that Ctrl-C can leave in the middle of a deployment.
-    fn interrupted(&self) -> Vec<Self> {
+    fn interrupted(&self, invocation: impl Into<Invocation>) -> Vec<Self> {
+        let invocation = invocation.into();
         let states = (0..100).filter_map(|delay| {
             let mut shop = self.clone();
             let hazard = Hazard {
@@ -96,7 +97,7 @@ impl Shop {
                 incident: Incident::Interrupt,
             };
 
-            let outcome = shop.run_with(UP, Some(hazard));
+            let outcome = shop.run_with(invocation.clone(), Some(hazard));
             matches!(outcome, Err(CommandFailure::Incomplete(_))).then_some(shop)
         });
 
@@ -202,7 +203,7 @@ fn an_interrupted_takeover_can_be_undone_or_finished() {
     shop.0.start_with_plain_compose();
     shop.service("cms").config.stamp = 1;
 
-    for state in shop.interrupted() {
+    for state in shop.interrupted(UP) {
         for (verb, stamp) in [(ROLLBACK, 0), (UP, 1)] {
             let mut shop = state.clone();
 
@@ -231,9 +232,37 @@ fn a_rollback_after_the_loss_of_all_records_removes_nothing() {
     let mut shop = Shop::deployed();
     (0..2).for_each(|server| shop.0.suffer(server, &Incident::LoseRecords));
 
-    for mut shop in shop.interrupted() {
+    for mut shop in shop.interrupted(UP) {
         drop(shop.run(ROLLBACK));
         assert_eq!(shop.0.world.containers().count(), 2);
+    }
+}
+
+#[test]
+fn an_undo_spares_each_replica_that_alone_leads_to_a_volume() {
+    let mut shop = Shop::deployed();
+    let mut cache = Service::new("db:1", Some(Storage::Anonymous), 0);
+    cache.hosts.insert(1);
+    shop.0.project.services.insert("cache".to_owned(), cache);
+
+    let mut splitting = Invocation::from(UP);
+    splitting.consent.new_volumes.insert("cache".to_owned());
+    let replicas = |shop: &Shop| {
+        let world = &shop.0.world;
+        let running = world.containers().filter(|(_, own)| own.is_up(world.now));
+        running.filter(|(_, own)| own.service == "cache").count()
+    };
+
+    let mut states = shop.interrupted(splitting.clone());
+    states.retain(|shop| replicas(shop) == 2);
+    assert!(!states.is_empty());
+
+    for mut shop in states {
+        shop.service("cms").config.flaw = Some(Flaw::Crashes);
+        let outcome = shop.run(splitting.clone());
+
+        assert!(matches!(outcome, Err(CommandFailure::Undone { .. })));
+        assert_eq!(replicas(&shop), 2, "{}", shop.0.trace);
     }
 }
 

@@ -34,6 +34,19 @@ weave up --dry-run; said 'Would build web on h1' 'only if the pull or the build 
 
 echo 'RUN --network=none echo the reason; exit 3' >>Dockerfile; refused 'The build has failed' up; said '> #' 'the reason'
 "#,
+            // Compose itself would build all four at once, each from the last build of its base.
+            r#"
+mkdir ../chain; cd ../chain; export PROJECT=chain
+project <<'END'
+services:
+  one: {<<: *box, image: one, build: {dockerfile_inline: "FROM box\nCOPY code /"}}
+  two: {<<: *box, image: two, build: {dockerfile_inline: "FROM one\nENV LEVEL=2"}}
+  three: {<<: *box, image: three, build: {dockerfile_inline: "FROM two\nENV LEVEL=3"}}
+  four: {<<: *box, image: four, build: {dockerfile_inline: "FROM three\nENV LEVEL=4"}}
+x-weave: {hosts: {h1: [one, two, three, four]}}
+END
+for code in 1 2; do echo $code >code; weave up; is "$(within h1 three 'cat /code') $(within h1 four 'cat /code')" "$code $code"; done
+"#,
             // A new first server doesn't take the build away from the one that has its cache.
             r#"
 mkdir ../wiki; cd ../wiki; export PROJECT=wiki; printf 'FROM box\nRUN --network=none busybox cat /proc/sys/kernel/random/uuid >/id\n' >Dockerfile

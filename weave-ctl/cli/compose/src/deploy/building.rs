@@ -50,7 +50,7 @@ pub(super) async fn build(
         builds,
         socket: &socket,
         activity: connection.activity.clone(),
-        bases: BTreeSet::new(),
+        begun: BTreeSet::new(),
     };
     let (end, carried) = tunnel::pair();
     let building = async {
@@ -82,26 +82,26 @@ struct Builder<'a> {
     builds: &'a Builds,
     socket: &'a Path,
     activity: Activity,
-    /// The project's images that were built for the sake of others.
-    bases: BTreeSet<String>,
+    /// The sets of images whose build has begun. Such a set is up to date, or waits for its own bases.
+    begun: BTreeSet<BTreeSet<String>>,
 }
 
 impl Builder<'_> {
     /// Compose doesn't order builds by their `FROM` lines. So if one turns out to start from another of
     /// the project's images, that is built, and then this one again.
     async fn build(&mut self, names: &BTreeSet<String>) -> Outcome {
+        self.begun.insert(names.clone());
+
         loop {
             let mut bases = BTreeSet::new();
             let outcome = self.run_compose(names, &mut bases).await;
 
             // An image may start from an older one of its own name.
-            bases
-                .retain(|base| !self.bases.contains(base) && names.iter().any(|name| name != base));
-            if bases.is_empty() {
+            bases.retain(|base| names.iter().any(|name| name != base));
+            if bases.is_empty() || self.begun.contains(&bases) {
                 return outcome;
             }
 
-            self.bases.extend(bases.iter().cloned());
             Box::pin(self.build(&bases)).await?;
         }
     }

@@ -201,7 +201,12 @@ impl AgentConnection {
     }
 
     pub async fn response<T: DeserializeOwned>(&mut self) -> Result<T, Failure> {
-        let response = match self.receive().await? {
+        let frame = self.receive().await?;
+        self.response_in(frame).await
+    }
+
+    pub async fn response_in<T: DeserializeOwned>(&mut self, frame: Frame) -> Result<T, Failure> {
+        let response = match frame {
             Frame::Message(json) => serde_json::from_slice::<Response<T>>(&json).ok(),
             _ => None,
         };

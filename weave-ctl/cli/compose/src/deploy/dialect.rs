@@ -6,7 +6,7 @@
 
 use serde_json::{Value, json};
 
-use super::references::{entries, items, items_mut};
+use super::references::{entries, items, items_mut, values_mut};
 use crate::program::{AS_JSON, Compose, draft, output};
 use crate::project::quoted;
 use crate::{Failure, Outcome};
@@ -213,17 +213,6 @@ fn spell_limits(service: &mut Value) {
             .map(|(key, value)| (key.to_lowercase(), value.clone()))
             .collect();
     }
-}
-
-fn values_mut<'a>(
-    parent: &'a mut Value,
-    key: &str,
-) -> impl Iterator<Item = &'a mut Value> + use<'a> {
-    parent
-        .get_mut(key)
-        .and_then(Value::as_object_mut)
-        .into_iter()
-        .flat_map(|mapping| mapping.values_mut())
 }
 
 #[cfg(test)]

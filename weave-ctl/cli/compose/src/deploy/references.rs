@@ -109,3 +109,15 @@ pub(super) fn items_mut<'a>(
 pub(super) fn entries(mapping: &Value) -> impl Iterator<Item = (&String, &Value)> {
     mapping.as_object().into_iter().flatten()
 }
+
+/// Returns the values of the mapping that another may have under a key.
+pub(super) fn values_mut<'a>(
+    parent: &'a mut Value,
+    key: &str,
+) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+    parent
+        .get_mut(key)
+        .and_then(Value::as_object_mut)
+        .into_iter()
+        .flat_map(|mapping| mapping.values_mut())
+}

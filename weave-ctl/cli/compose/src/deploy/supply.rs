@@ -18,7 +18,7 @@ use super::connection::AgentConnection;
 use super::frames::Frame;
 use super::logins::login_for;
 use super::progress::{Prominence, say};
-use super::protocol::{Pulled, Request, Response};
+use super::protocol::{Pulled, Request};
 use super::source::{Builds, Content, Contents, cannot_read};
 use crate::project::join;
 use crate::{Failure, Outcome};
@@ -226,19 +226,16 @@ async fn save(
 
     // The whole archive is read even if this machine can't store it, so that the connection stays usable.
     let mut archive = NamedTempFile::new();
-    let response = loop {
+    loop {
         match connection.receive().await? {
             Frame::Data(part) => {
                 archive = archive.and_then(|mut file| file.write_all(&part).map(|()| file))
             }
-            Frame::Message(json) => break json,
+            frame @ Frame::Message(_) => break connection.response_in::<()>(frame).await?,
             _ => {}
         }
-    };
+    }
 
-    serde_json::from_slice::<Response<()>>(&response)
-        .map_err(Failure::error)?
-        .map_err(Failure::error)?;
     archive.map_err(|error| {
         failure!("This machine cannot store it: {error}. Set TMPDIR to a directory that has room.")
     })

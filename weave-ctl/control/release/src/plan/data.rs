@@ -91,38 +91,41 @@ impl DataGuard<'_> {
     /// An undo may remove what the failed release has created, but not a container that it has found, and
     /// that alone leads to an anonymous volume. Returns the services that stay for that reason.
     fn spare_unnamed_volumes(&self, shares: &mut [Share]) -> Services {
-        let mut spared = Services::new();
+        let found = self.context.history.data.iter().filter(|record| {
+            self.needs_its_container(record)
+                && !shares.iter().any(|share| share.places(&record.service))
+        });
+        let holders: Vec<_> = found
+            .filter_map(|record| {
+                let server = self.context.server(&record.machine)?;
+                let has_data = server.presence(&record.service, &record.place) == Presence::Data;
+                has_data.then_some((server, &record.service))
+            })
+            .collect();
 
-        for record in self
-            .context
-            .history
-            .data
-            .iter()
-            .filter(|record| record.place.is_anonymous())
-        {
-            let name = &record.service;
+        for &(server, name) in &holders {
+            let share = &mut shares[server.index];
+            share.left_alone.insert(name.clone());
 
-            if let Some(server) = self.context.server(&record.machine)
-                && server.presence(name, &record.place) == Presence::Data
-                && !shares.iter().any(|share| share.places(name))
-            {
-                let share = &mut shares[server.index];
-                share.left_alone.insert(name.clone());
-                share
-                    .services
-                    .extend(server.running_version(name).map(|version| {
-                        (
-                            name.clone(),
-                            ServiceShare {
-                                is_dormant: true,
-                                ..version.clone()
-                            },
-                        )
-                    }));
-                spared.insert(name.clone());
+            if let Some(version) = server.running_version(name) {
+                let dormant = ServiceShare {
+                    is_dormant: true,
+                    ..version.clone()
+                };
+                share.services.insert(name.clone(), dormant);
             }
         }
-        spared
+        holders.into_iter().map(|(_, name)| name.clone()).collect()
+    }
+
+    /// A named volume waits for a service that is removed, but nothing leads to an anonymous one.
+    fn needs_its_container(&self, record: &DataRecord) -> bool {
+        let is_guarded = |server: &Server<'_>| {
+            let version = server.running_version(&record.service);
+            !version.is_some_and(|version| version.definition().ignores_volumes())
+        };
+
+        record.place.is_anonymous() && self.context.server(&record.machine).is_some_and(is_guarded)
     }
 
     pub fn records_of<'r>(
@@ -361,17 +364,7 @@ impl DataGuard<'_> {
         }
 
         let goes_on = starts.iter().any(|start| *start.name == record.service);
-        // A named volume waits for a service that is removed, but nothing leads to an anonymous one.
-        let holder = self.context.server(&record.machine);
-        let is_exempt = || {
-            holder
-                .and_then(|server| server.running_version(&record.service))
-                .is_some_and(|version| version.definition().ignores_volumes())
-        };
-        let is_orphaned = record.place.is_anonymous()
-            && holder.is_some()
-            && self.direction != Direction::Undo
-            && !is_exempt();
+        let is_orphaned = self.direction != Direction::Undo && self.needs_its_container(record);
 
         (goes_on || is_orphaned) && self.presence(record) == Presence::Data
     }

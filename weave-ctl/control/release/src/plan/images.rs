@@ -2,6 +2,7 @@
 //!
 //! Only a pull or a build replaces the image that a service has, whatever its name has come to mean.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::context::{Context, Server};
@@ -153,6 +154,7 @@ pub(super) fn choose(
         }
     }
 
+    let mut chosen = BTreeMap::new();
     for (server, share) in context.servers.iter().zip(shares) {
         for (name, service) in share
             .services
@@ -162,11 +164,18 @@ pub(super) fn choose(
             let mut images = Vec::new();
 
             for wish in Wish::all_of(service) {
-                let need = Need::new(context, sources, (name, wish), server, &users[wish.name]);
-                let image = need.resolve(supplies)?.unwrap_or_default();
+                let key = (name, wish.name.to_owned(), wish.platform.cloned());
+                let image = match chosen.entry((key, wish.group_of(server))) {
+                    Entry::Occupied(known) => known.into_mut(),
+                    Entry::Vacant(unknown) => {
+                        let users = &users[wish.name];
+                        let need = Need::new(context, sources, (name, wish), server, users);
+                        unknown.insert(need.resolve(supplies)?.unwrap_or_default())
+                    }
+                };
                 images.push(Image {
                     name: wish.name.to_owned(),
-                    ..image
+                    ..image.clone()
                 });
             }
             (service.image, service.further_images) = (images.remove(0), images);

@@ -99,10 +99,14 @@ pub(super) async fn start(agent: &Agent<'_>, services: &Services, recreates: boo
     // Not every version of Compose runs the hooks of a container that it replaces.
     if recreates {
         let shares = agent.store.all_shares()?;
-        let has_hooks = |container: &Container| {
-            services.contains(&container.service) && !pending_hooks(&shares, container).is_empty()
-        };
-        stop(agent, &select(agent, has_hooks).await?).await?;
+        let containers = engine::containers_of(agent.project, |name| services.contains(name));
+        let with_hooks: Vec<Container> = containers
+            .await?
+            .into_iter()
+            .map(|container| container.facts)
+            .filter(|container| !pending_hooks(&shares, container).is_empty())
+            .collect();
+        stop(agent, &with_hooks).await?;
     }
 
     compose_up(
@@ -176,8 +180,11 @@ pub(super) async fn drain(agent: &Agent<'_>, ids: &ContainerIds) -> Outcome {
 
 /// Stops single containers, which Compose can't. Each runs the `pre_stop` hooks of its own release.
 pub(super) async fn stop(agent: &Agent<'_>, containers: &[Container]) -> Outcome {
-    let shares = agent.store.all_shares()?;
+    if containers.is_empty() {
+        return Ok(());
+    }
 
+    let shares = agent.store.all_shares()?;
     for container in containers {
         let name = &container.service;
 
