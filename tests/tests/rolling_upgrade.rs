@@ -75,6 +75,13 @@ END
     timeout 60 sh -c 'until docker exec wiki-app-1 wget -qO- store/id >/root/id; do sleep 1; done'"#;
 /// Script that replaces the store's container.
 const REDEPLOY: &str = "cd /root/src/wiki; sed -i s/first/second/ compose.yaml; weave compose up";
+/// Script that returns to the release which the previous build has deployed, if that build kept releases.
+const ROLL_BACK: &str = r#"
+    /root/previous/weave-ctl compose --help | grep -q rollback || exit 0
+    cd /root/src/wiki
+    weave compose releases --json | grep '"number": *1\b'
+    weave compose rollback
+    test "$(weave compose exec -T store sh -c 'echo $EDITION' </dev/null)" = first"#;
 /// Script that succeeds if the project's app reads that file from its store.
 const READ_PROJECT: &str =
     "test -s /root/id; timeout 60 docker exec wiki-app-1 wget -qO- store/id | cmp - /root/id";
@@ -116,7 +123,9 @@ fn hosts_move_to_the_working_tree_and_back_under_traffic() {
             scene.host("host1")?.sh(READ_PROJECT)?;
             if name == "worker" {
                 // All hosts now run the working tree, which takes over the deployment.
-                scene.host("host1")?.sh(&format!("{REDEPLOY}; {READ_PROJECT}"))?;
+                for script in [REDEPLOY, READ_PROJECT, ROLL_BACK, READ_PROJECT] {
+                    scene.host("host1")?.sh(script)?;
+                }
             }
 
             traffic.check()?;

@@ -30,7 +30,10 @@ const EXPECTED: &[(&str, &str)] = &[
     ),
     ("refusal", "DataLoss Downgrade Conflict UntrackedBesideData"),
     ("refusal", "ImageRemoved ShareLost NoEarlierRelease NotKept"),
-    ("loss", "Elsewhere LeftBehind OnFormer Split Unmounted"),
+    (
+        "loss",
+        "Elsewhere LeftBehind OnFormer Split Unmounted Unseen",
+    ),
     (
         "incident",
         "CutSsh Interrupt CutPower FillDisk Prune Replace StepClock MoveTag Stop",
@@ -133,6 +136,7 @@ fn calm_scripts_are_repeatable_and_have_all_outcomes() {
 fn rare_sequences_keep_the_rules() {
     let seeds = [
         (25_299, "a rollback follows an interrupted move"),
+        (40_986, "a rollback borrows a share with other modes"),
         (52_929, "a rollback keeps an image, but not its data"),
         (53_081, "what ran before the first release is forgotten"),
         (54_624, "an anonymous volume loses its container"),
@@ -162,9 +166,17 @@ fn rare_sequences_keep_the_rules() {
             "a tool upgrades a service in the middle of its move",
         ),
         (88_399, "a service of unknown version is down"),
+        (
+            89_612,
+            "a builder is pruned while another builds without it",
+        ),
         (94_162, "a share is lost while its containers change"),
         (96_714, "the only share has another number of replicas"),
         (97_720, "an old ledger is restored during a command"),
+        (
+            99_120,
+            "each server gets a new service while the other is away",
+        ),
     ];
 
     for (seed, situation) in seeds {

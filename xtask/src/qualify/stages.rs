@@ -1,6 +1,7 @@
 //! The stages of `cargo xtask qualify`, in the order in which they run.
 
 use crate::test::tools::docker::{CONTAINERD_STORE_VARIABLE, ENGINE_VARIABLE};
+use crate::test::tools::previous;
 use crate::test::{RELEASE_VARIABLE, Tier};
 
 // Docker engines, by the Debian suites that have them.
@@ -68,6 +69,7 @@ pub const STAGES: &[QualifyStage] = &[
 
     QualifyStage::new("nightly-tests", Tier::Nightly, &["test --tier nightly --allow-flaky"]).with(&[DOCKER_28, CONTAINERD_STORE]),
     QualifyStage::new("upgrade", Tier::Nightly, &["test rolling_upgrade"]),
+    QualifyStage::new("upgrade-from-first", Tier::Nightly, &["test rolling_upgrade"]).with(&[(previous::VARIABLE, previous::FORMATS[0])]),
     // This runs alone, because an emulated Kubernetes cluster can miss its time limit beside other tests.
     QualifyStage::new("ipvs-on-6.12", Tier::Nightly, &["test --kernel 6.12 ipvs"]),
     QualifyStage::new("start-on-docker-20", Tier::Nightly, &["test container-start --allow-flaky"]).with(&[DOCKER_20]),

@@ -197,7 +197,13 @@ impl Arrival<'_> {
                     .members
                     .iter()
                     .any(|server| !release.servers.contains(server));
+            // Only a server's own share says with which modes and owners it has got its files.
+            let is_incomparable = self.command.without_current.iter().any(|server| {
+                let version = release.versions.get(&(*server, service.clone()));
+                version.is_some_and(|version| version.config.mounts().next().is_some())
+            });
             let may_go = self.command.incident.is_some()
+                || is_incomparable
                 || is_forgotten
                 || kept.contains(service)
                 || (release.vague.contains(service) && release.number != FORMER)

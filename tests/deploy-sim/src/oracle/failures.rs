@@ -285,6 +285,19 @@ impl Oracle {
             }
             LossKind::Elsewhere(host) | LossKind::OnFormer(host) => may_be_on(host),
             LossKind::Unmounted => has_had,
+            LossKind::Unseen(_) => {
+                let runs_with_it = server_called(&loss.host).is_some_and(|(_, server)| {
+                    let mut own = server.containers_of(&loss.service);
+                    own.any(|own| {
+                        own.serves(world.now)
+                            && own
+                                .place
+                                .as_ref()
+                                .is_some_and(|place| is_at(place, &loss.place))
+                    })
+                });
+                !command.invocation.without.is_empty() && !runs_with_it
+            }
             LossKind::LeftBehind => has_had && may_be_on(&loss.host),
         }
     }

@@ -120,6 +120,8 @@ is "$(weave-ctl compose run --without h1 --rm -T web sh -c 'echo $RELEASE' </dev
 fails weave ps; said "the server can't be asked" shop-web-1-h2
 
 release 3 'h1: [], h2: [db, web]'; refused 'db has its data on h1' up --without h1 --new-volumes db
+release 3 'h1: [db, web], h2: [web, queue]'; sed -i 's|^  db:|  queue: {<<: *box, volumes: [/jobs]}\n&|' compose.yaml
+refused 'cannot see whether it already has data on h1' up --without h1; weave up --dry-run --without h1 --new-volumes queue
 release 4; weave up --without h1; weave rollback --without h1
 
 mv ../bin/away ../bin/h1; serves '2 3'

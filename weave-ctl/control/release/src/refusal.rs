@@ -250,6 +250,8 @@ pub enum LossKind {
     Elsewhere(String),
     /// The data was on a machine of this name that is no longer part of the project.
     OnFormer(String),
+    /// This server is left out, so nobody knows whether it has the data.
+    Unseen(String),
     LeftBehind,
     /// This server would have data of its own under the same name.
     Split(String),
@@ -274,6 +276,10 @@ impl fmt::Display for Loss {
             ),
             LossKind::Elsewhere(other) => write!(formatter, "{start} is on {other}"),
             LossKind::OnFormer(other) => write!(formatter, "{start} was on the former {other}"),
+            LossKind::Unseen(other) => write!(
+                formatter,
+                "{service} would get {place} on {host}, and weave cannot see whether it already has data on {other}"
+            ),
             LossKind::LeftBehind => {
                 write!(formatter, "{service} would leave {place} behind on {host}")
             }
@@ -299,6 +305,11 @@ fn describe_losses(losses: &BTreeSet<Loss>) -> String {
         .all(|loss| matches!(loss.kind, LossKind::Detached(_) | LossKind::Vanished))
     {
         "To start without that data,".to_owned()
+    } else if losses
+        .iter()
+        .all(|loss| matches!(loss.kind, LossKind::Unseen(_)))
+    {
+        "If it has no data there,".to_owned()
     } else {
         format!(
             "To move data, run 'weave compose stop {}', and copy it to an empty place, so that it doesn't mix with an older copy.\nThen, or if none is needed,",

@@ -4,7 +4,7 @@ pub(super) mod bundle;
 pub(super) mod cargo_install;
 mod cnitool;
 pub(crate) mod docker;
-pub(super) mod previous;
+pub(crate) mod previous;
 mod schemathesis;
 
 use std::fs;

@@ -13,13 +13,14 @@ use crate::vm::Arch;
 /// Link to the directory with the .deb, in the target directory.
 pub(crate) const PACKAGE: &str = "previous/package";
 /// Commits whose formats every later build must accept, oldest first. A new version of a format adds
-/// one.
-const FORMATS: [&str; 1] = [
+/// one, and a stage of `cargo xtask qualify` for the one before.
+pub(crate) const FORMATS: [&str; 2] = [
     // Protocol 2, data 4 and API 1.
-    "48edd22b",
+    "48edd22b", // Format 1 of deployed projects.
+    "e6c74b78",
 ];
 /// Environment variable that names another commit to upgrade from.
-const VARIABLE: &str = "WEAVE_PREVIOUS";
+pub(crate) const VARIABLE: &str = "WEAVE_PREVIOUS";
 
 /// Builds the package, unless an earlier call has. A development build has the formats of a
 /// release, and needs no link-time optimisation.

@@ -354,7 +354,20 @@ impl DataGuard<'_> {
             start.presence(place) != Presence::Data
                 && other.presence(start.name, place) == Presence::Data
         });
-        holder.map(|other| LossKind::Elsewhere(other.host.to_owned()))
+        holder
+            .map(|other| LossKind::Elsewhere(other.host.to_owned()))
+            .or_else(|| self.unseen_loss(start, place))
+    }
+
+    /// A server that is left out may have got the service in a release that all others have missed.
+    fn unseen_loss(&self, start: &Start<'_>, place: &DataPlace) -> Option<LossKind> {
+        let absent = self.context.request.without.first()?;
+        let is_on_record = self
+            .records_of(start.name)
+            .any(|record| record.place == *place);
+
+        let is_new = !is_on_record && start.presence(place) != Presence::Data;
+        (is_new && self.direction != Direction::Undo).then(|| LossKind::Unseen(absent.clone()))
     }
 
     /// Returns whether data stays on a server that its service leaves, and would not be found again.

@@ -462,9 +462,12 @@ impl<'a> Need<'a> {
     fn built(&self, supplies: &mut Supplies) -> Option<Image> {
         let earlier = || self.pinned().chain(self.images_of(|_| true));
 
-        // On a server without the cache, the same sources would give another image.
+        // On a server without the cache, the same sources would give another image. That matters most
+        // for an image that still exists.
         let users = &self.servers[..self.users];
         let builder = earlier()
+            .filter(|image| self.is_available(image))
+            .chain(earlier())
             .find_map(|image| {
                 users
                     .iter()
