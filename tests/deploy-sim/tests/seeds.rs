@@ -135,6 +135,10 @@ fn calm_scripts_are_repeatable_and_have_all_outcomes() {
 #[test]
 fn rare_sequences_keep_the_rules() {
     let seeds = [
+        (
+            21_660,
+            "a service gains a replica in the middle of its move",
+        ),
         (25_299, "a rollback follows an interrupted move"),
         (40_986, "a rollback borrows a share with other modes"),
         (52_929, "a rollback keeps an image, but not its data"),

@@ -21,6 +21,7 @@ mod files;
 mod holdings;
 mod images;
 mod keeping;
+mod losses;
 mod mounts;
 mod order;
 mod output;
