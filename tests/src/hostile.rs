@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::os::fd::AsFd as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -323,6 +324,8 @@ pub fn send_policy_records(attacker: &Host, victim: &Host, records: &[Value]) ->
     let features = stranger_features()?;
     let attack = async || {
         let stream = transport::dial((victim.address(), PORT).into(), None).await?;
+        let mut twin =
+            tokio::net::TcpStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?;
         let (mut connected, _) =
             transport::perform_handshake(stream, &features, None, transport::Direction::Outbound)
                 .await?;
@@ -337,6 +340,13 @@ pub fn send_policy_records(attacker: &Host, victim: &Host, records: &[Value]) ->
         connected
             .send_and_close(&MeshMessage::Heartbeat.encode())
             .await;
+
+        // Closing with unread gossip would reset the connection, and lose what the victim has yet to read.
+        tokio::time::timeout(
+            crate::process::LIMIT,
+            tokio::io::copy(&mut twin, &mut tokio::io::sink()),
+        )
+        .await??;
         Ok(())
     };
 

@@ -56,7 +56,7 @@ const HAS_KEPT_ALL: &str = r#"
     weave dns-lookup printer | grep 192.0.2.7
     weave hosts | grep '^worker  *ephemeral '
     test $(weave ls | grep -c ' running ') = 14"#;
-/// Script that deploys a project, whose store writes a file of random content only once.
+/// Script that deploys three releases of a project, whose store writes a file of random content only once.
 const DEPLOY: &str = r#"
     mkdir -p /root/src/wiki; cd /root/src/wiki
     cat >compose.yaml <<'END'
@@ -66,22 +66,23 @@ services:
   store:
     <<: *box
     command: sh -c "test -e /data/id || cat /proc/sys/kernel/random/uuid >/data/id; exec httpd -f -h /data"
-    environment: {EDITION: first}
+    environment: {EDITION: "${EDITION:-latest}"}
     volumes: ["data:/data"]
 volumes: {data: {}}
 x-weave: {hosts: {host1: [app], host2: [store]}}
 END
-    weave compose up
+    for edition in first second third; do EDITION=$edition weave compose up; done
     timeout 60 sh -c 'until docker exec wiki-app-1 wget -qO- store/id >/root/id; do sleep 1; done'"#;
 /// Script that replaces the store's container.
-const REDEPLOY: &str = "cd /root/src/wiki; sed -i s/first/second/ compose.yaml; weave compose up";
-/// Script that returns to the release which the previous build has deployed, if that build kept releases.
+const REDEPLOY: &str = "cd /root/src/wiki; EDITION=fourth weave compose up";
+/// Script that returns to the releases which the previous build has deployed, if that build kept releases.
 const ROLL_BACK: &str = r#"
     /root/previous/weave-ctl compose --help | grep -q rollback || exit 0
     cd /root/src/wiki
-    weave compose releases --json | grep '"number": *1\b'
-    weave compose rollback
-    test "$(weave compose exec -T store sh -c 'echo $EDITION' </dev/null)" = first"#;
+    for edition in third second; do
+        weave compose rollback
+        test "$(weave compose exec -T store sh -c 'echo $EDITION' </dev/null)" = $edition
+    done"#;
 /// Script that succeeds if the project's app reads that file from its store.
 const READ_PROJECT: &str =
     "test -s /root/id; timeout 60 docker exec wiki-app-1 wget -qO- store/id | cmp - /root/id";

@@ -20,14 +20,14 @@ use crate::shell::heading;
 const PREPARATION: &str = r#"
 project <<END
 services:
-  web: {<<: *box, command: httpd -f, deploy: {}, environment: ['RELEASE=\${RELEASE:-0}'], volumes: ['./site:/site:ro']}
+  web: {<<: *box, command: busybox httpd -f, deploy: {}, environment: ['RELEASE=\${RELEASE:-0}'], volumes: ['./site:/site:ro']}
 $(seq -f '  s%g: *box' 49)
 x-weave: {hosts: {h1: [web, $(seq -f s%g -s , 16)], h2: [$(seq -f s%g -s , 17 33)], h3: [$(seq -f s%g -s , 34 49)]}}
 END
 mkdir site; echo page >site/index.html; commit
 weave up; h1 "cd $PWD; docker compose -p plain up -d"
 
-echo 'services: {web: {image: box, stop_signal: SIGKILL, command: httpd -f, environment: ["RELEASE=${RELEASE:-0}"]}}' >../stack.yaml
+echo 'services: {web: {image: box, stop_signal: SIGKILL, command: busybox httpd -f, environment: ["RELEASE=${RELEASE:-0}"]}}' >../stack.yaml
 h2 "docker swarm init --advertise-addr eth0; docker stack deploy --detach=false --resolve-image never -c $PWD/../stack.yaml stack"
 
 mkdir ../built; (cd ../built; printf 'FROM box\nCOPY code /\n' >Dockerfile; echo code >code
