@@ -257,6 +257,10 @@ impl<R: Rng> ResponseBuilder<R> {
             put_head(out, query.header, query.question, rcode::OK);
             return QueryVerdict::Malformed;
         }
+        if query.header.flags & wire::OPCODE != 0 {
+            put_head(out, query.header, query.question, rcode::NOTIMP);
+            return QueryVerdict::Malformed;
+        }
         let Some(question) = query.question else {
             put_head(out, query.header, None, rcode::FORMERR);
             return QueryVerdict::Malformed;
@@ -284,10 +288,6 @@ impl<R: Rng> ResponseBuilder<R> {
             AnswerSource::OtherServer => {}
         }
 
-        if query.header.flags & wire::OPCODE != 0 {
-            put_head(out, query.header, Some(question), rcode::NOTIMP);
-            return QueryVerdict::Malformed;
-        }
         QueryVerdict::Forward
     }
 

@@ -721,16 +721,29 @@ fn malformed_queries() {
         r[5] = 2;
     });
     assert_eq!((two.0, two.1[3] & 15), (QueryVerdict::Missing, 3));
+}
 
-    // Other operation codes: local names are answered all the same, others get NOTIMP.
-    assert_eq!(with(&|r| r[2] |= 0x28).0, QueryVerdict::Local);
-    let mut update = query("example.com.", RecordType::A).to_vec().unwrap();
-    update[2] |= 0x28;
-    let (verdict, out) = answer_bytes(&update);
-    assert_eq!(
-        (verdict, out[2] & 0x78, out[3] & 15),
-        (QueryVerdict::Malformed, 0x28, 4)
-    );
+#[test]
+fn only_queries_are_implemented() {
+    for name in [
+        "seven.weave.local.",
+        "weave.local.",
+        "7.0.32.10.in-addr.arpa.",
+        "example.com.",
+    ] {
+        for operation in [OpCode::Update, OpCode::Notify, OpCode::Status] {
+            let mut request = query(name, RecordType::A);
+            request.metadata.op_code = operation;
+
+            let (verdict, out) = answer_bytes(&request.to_vec().unwrap());
+            let response = Message::from_vec(&out).unwrap().metadata;
+            assert_eq!(
+                (verdict, response.op_code, response.response_code),
+                (QueryVerdict::Malformed, operation, ResponseCode::NotImp),
+                "{name}"
+            );
+        }
+    }
 }
 
 #[test]
