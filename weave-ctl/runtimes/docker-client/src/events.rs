@@ -4,7 +4,7 @@
 //! running containers, so that no change between two connections is missed.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use http_body_util::BodyExt;
 use memchr::memmem;
@@ -17,11 +17,13 @@ use crate::containers::{self, Selection};
 use crate::request::{filters_query, follow};
 
 /// Events to follow.
-const ACTIONS: [&str; 12] = [
+const ACTIONS: [&str; 13] = [
     "create",
     "start",
     "die",
     "destroy",
+    // Podman's word for it.
+    "remove",
     "rename",
     "prune",
     "connect",
@@ -152,7 +154,14 @@ async fn follow_once<F: Future<Output = ()>>(
     handle: &mut impl FnMut(EngineEvent) -> F,
 ) -> EventStreamEnd {
     let filters = serde_json::json!({"type": ["container", "network"], "event": ACTIONS});
-    let path = format!("/events?{}", filters_query(&filters));
+    // The engine answers before it subscribes, and with `since` it repeats what happens in between.
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or(Duration::ZERO);
+    let path = format!(
+        "/events?since={}.{:09}&{}",
+        now.as_secs(),
+        now.subsec_nanos(),
+        filters_query(&filters)
+    );
 
     // Subscribe before listing, so that changes during the listing arrive as events.
     let (mut body, _connection) = match follow(host, &path).await {
@@ -236,7 +245,7 @@ fn convert(event: RawEvent) -> Option<EngineEvent> {
     let change = match (event.r#type.as_str(), action) {
         ("container", "start") => ContainerChange::Started,
         ("container", "die") => ContainerChange::Died,
-        ("container", "destroy") => ContainerChange::Removed,
+        ("container", "destroy" | "remove") => ContainerChange::Removed,
         ("container", "rename") => ContainerChange::Reconfigured,
         ("container", "health_status" | "pause" | "unpause") => ContainerChange::StatusChanged,
         ("container", "kill") => {
@@ -245,7 +254,7 @@ fn convert(event: RawEvent) -> Option<EngineEvent> {
         ("network", "connect") if !is_built_in => ContainerChange::Reconfigured,
         ("network", "connect" | "disconnect") => ContainerChange::StatusChanged,
         ("network", "create") => return Some(EngineEvent::NetworkCreated),
-        ("network", "destroy") => return Some(EngineEvent::NetworkRemoved),
+        ("network", "destroy" | "remove") => return Some(EngineEvent::NetworkRemoved),
         ("network", "prune") => return Some(EngineEvent::NetworksPruned),
         _ => return None,
     };
@@ -267,6 +276,7 @@ fn convert(event: RawEvent) -> Option<EngineEvent> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use axum::body::Body;
+    use axum::extract::RawQuery;
     use axum::routing::get;
     use axum::{Json, Router};
     use serde_json::json;
@@ -292,10 +302,12 @@ mod tests {
         let text = event_text("start", "a")
             + &event_text("exec_create: sh", "a")
             + &event_text("die", "a")
+            + &event_text("remove", "a")
             + &event_text("destroy", "b").replace("web", &"x".repeat(MAX_EVENT));
         let expected = [
             changed("a", ContainerChange::Started),
             changed("a", ContainerChange::Died),
+            changed("a", ContainerChange::Removed),
             changed("b", ContainerChange::Removed),
         ];
 
@@ -340,7 +352,11 @@ mod tests {
             )
             .route(
                 "/v1.41/events",
-                get(|| async { Body::from(event_text("die", "a")) }),
+                // The event has happened before the subscription.
+                get(async |RawQuery(query): RawQuery| {
+                    let repeats = query.unwrap().contains("since=");
+                    Body::from(event_text("die", "a").repeat(repeats.into()))
+                }),
             );
         let listener = tokio::net::UnixListener::bind(&socket).unwrap();
         let serving = tokio::spawn(async move { axum::serve(listener, router).await });
