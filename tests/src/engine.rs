@@ -70,7 +70,7 @@ shift 2
 # dockerd runs itself again for each container, and would spend a third of that time collecting garbage.
 export GOGC=400
 PATH=${ENGINE_PATH:+$ENGINE_PATH:}$PATH
-exec dockerd --host "unix://$directory/docker.sock" --data-root "$directory/data" --exec-root "$directory/exec" \
+exec $WRAPPER dockerd --host "unix://$directory/docker.sock" --data-root "$directory/data" --exec-root "$directory/exec" \
     --pidfile "$directory/pid" --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/$group" \
     --add-runtime "lab-runc=$directory/runtime" --default-runtime lab-runc "$@"
 "#;
@@ -215,8 +215,17 @@ impl<'a> Engine<'a> {
     /// # Errors
     /// If it does not start.
     pub fn start_dockerd_with(&mut self, extra_args: &[&str]) -> Result<()> {
+        self.start_dockerd_through("", extra_args)
+    }
+
+    /// As [`Engine::start_dockerd_with`], as the argument of another command.
+    ///
+    /// # Errors
+    /// If it does not start.
+    pub fn start_dockerd_through(&mut self, wrapper: &str, extra_args: &[&str]) -> Result<()> {
         let directory = directory(self.host)?.display().to_string();
         let mut command = self.command("sh")?;
+        command.env("WRAPPER", wrapper);
         command.args(["-c", DOCKERD, "sh", &directory, self.host.netns()]);
         command.args(selected_store()).args(extra_args);
         if let Some(programs) = selected_programs()? {

@@ -526,6 +526,23 @@ fn a_container_without_ipv6_has_its_name_in_the_hosts_file() {
     });
 }
 
+#[test]
+#[ignore = "needs root, Docker 28"]
+fn an_engine_with_mounts_of_its_own_starts_a_sandbox_on_a_named_network() {
+    Plan::members(1).test("netmounts", |lab| {
+        let mut engine = Engine::start(lab.host(1)?)?;
+        engine.stop_dockerd()?;
+        engine.start_dockerd_through("unshare --mount", &[])?;
+        engine.launch(&[])?;
+        engine.sh("weave-ctl network create shop")?;
+
+        let sandbox = "--net=shop --cap-drop=NET_RAW --label=weave.egress=none";
+        engine
+            .sh(&format!("docker run --rm {sandbox} box true"))
+            .map(drop)
+    });
+}
+
 /// A container that routes for an inner network forwards that network's segment size, as this one
 /// announces it.
 #[test]

@@ -14,7 +14,7 @@ use std::{fs, io};
 
 pub use self::finder::NamespaceFinder;
 use crate::container::{Container, anonymous_id};
-use weave_netlink::netns::{HOST_ROOT, NAME_DIRS, NetnsId, live_thread, path_of_pid};
+use weave_netlink::netns::{NAME_DIRS, NetnsId, live_thread, path_of_pid};
 use weave_netlink::{NetError, Netlink, Netns};
 
 /// A network namespace that has a name or a process. It is not kept open, because a host may have
@@ -50,16 +50,6 @@ pub fn if_present(opened: Result<Netns, NetError>) -> Result<Option<Netns>, NetE
         Err(error @ NetError::NoNamespace { .. }) if !error.is_exhausted() => Ok(None),
         opened => opened.map(Some),
     }
-}
-
-/// Opens the namespace that a runtime has mounted at `path`; `None` if there is none.
-///
-/// # Errors
-/// If that cannot be told now.
-pub fn mounted_at(path: &str) -> Result<Option<Netns>, NetError> {
-    // The daemon's service has its own mount namespace, in which the runtime's mounts only appear
-    // if the host shares them.
-    if_present(Netns::open_below(Path::new(HOST_ROOT), path))
 }
 
 impl FoundNamespace {

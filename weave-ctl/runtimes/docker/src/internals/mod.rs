@@ -9,6 +9,7 @@ mod data_root;
 mod database;
 mod descriptions;
 mod locks;
+pub(crate) mod mounts;
 mod processes;
 pub(crate) mod starting;
 

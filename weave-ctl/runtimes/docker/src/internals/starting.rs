@@ -11,13 +11,11 @@ use memchr::memmem;
 use procfs::process::MountInfo;
 use weave_containers::{ContainerId, DockerNetworkId};
 
-use super::{CONFIG, DescriptionCache, database};
+use super::{CONFIG, DescriptionCache, database, mounts};
 use crate::DockerContainer;
 
 /// Directory in which Docker mounts network namespaces, unless it has the option `exec-root`.
 const NAMESPACE_DIRECTORY: &str = "/var/run/docker/netns";
-/// Tables of the host's mounts, and of those that the daemon sees.
-const MOUNT_TABLES: [&str; 2] = ["/proc/1/mountinfo", "/proc/self/mountinfo"];
 /// Number of characters of a sandbox's ID in the name of its file.
 const KEY_LENGTH: usize = 12;
 
@@ -73,22 +71,7 @@ pub(crate) fn stopped(
 
 /// Returns the path of each mounted network namespace, by the ID of its container.
 pub(crate) fn namespaces(root: &Path) -> Result<BTreeMap<ContainerId, String>> {
-    // A table takes milliseconds to read on a busy host, and the first is usually the engine's.
-    for table in MOUNT_TABLES {
-        let paths = by_owner(root, &mounted_namespaces(table)?)?;
-        if !paths.is_empty() {
-            return Ok(paths);
-        }
-    }
-
-    Ok(BTreeMap::new())
-}
-
-/// Returns those `mounted` paths that belong to a container of the engine, by that container's ID.
-fn by_owner(
-    root: &Path,
-    mounted: &BTreeMap<String, String>,
-) -> Result<BTreeMap<ContainerId, String>> {
+    let mounted = mounted_namespaces()?;
     let mut paths = BTreeMap::new();
 
     // Read the database several times if necessary, because a concurrent write can hide an entry.
@@ -96,7 +79,7 @@ fn by_owner(
         let owners = database::sandbox_owners(root)?;
         let mut is_complete = true;
 
-        for (key, path) in mounted {
+        for (key, path) in &mounted {
             match owners.get(key) {
                 Some(container) => drop(paths.insert(ContainerId::new(container), path.clone())),
                 None => is_complete = false,
@@ -113,12 +96,10 @@ fn by_owner(
 
 /// Returns the path at which Docker is going to mount the namespace of the sandbox with this ID.
 pub(crate) fn namespace_path(sandbox: &str) -> Result<String> {
-    let mut mounted = BTreeMap::new();
-    for table in MOUNT_TABLES {
-        mounted.append(&mut mounted_namespaces(table)?);
-    }
-
-    let other = mounted.into_values().next().map(PathBuf::from);
+    let other = mounted_namespaces()?
+        .into_values()
+        .next()
+        .map(PathBuf::from);
     let directory = other.as_deref().and_then(Path::parent);
     let directory = directory.unwrap_or(Path::new(NAMESPACE_DIRECTORY));
 
@@ -168,9 +149,10 @@ fn waiting(
     Ok(is_waiting.then(|| container.clone()))
 }
 
-/// Returns the paths of Docker's namespaces in a table of mounts, by their file names.
-fn mounted_namespaces(table: &str) -> Result<BTreeMap<String, String>> {
-    let bytes = fs::read(table).with_context(|| format!("cannot read {table}"))?;
+/// Returns the paths of Docker's namespaces, by their file names.
+fn mounted_namespaces() -> Result<BTreeMap<String, String>> {
+    let table = mounts::table();
+    let bytes = fs::read(&table).with_context(|| format!("cannot read {}", table.display()))?;
 
     // Any user may mount something at a path that is not UTF-8, so parse only the namespaces.
     let text = String::from_utf8_lossy(&bytes);

@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use weave_container_net::container_guard::ContainerGuard;
-use weave_container_net::{docker_veth, namespaces, plugin_pair};
+use weave_container_net::{docker_veth, plugin_pair};
 use weave_containers::{AddressRequest, ContainerId, StartRefusal, StartingContainer};
 use weave_endpoints::{EndpointSlot, Endpoints, InterfaceRequest, Record, Runtime, WantedAddress};
 use weave_names::containers::DnsClient;
@@ -23,8 +23,8 @@ use weave_types::address::Cidr;
 
 use super::DockerHost;
 use crate::DockerContainer;
-use crate::internals;
 use crate::internals::starting::{self, NetworkFilter};
+use crate::internals::{self, mounts};
 use crate::network_records::DockerNetworkRecord;
 
 /// Interval at which Docker's progress is checked.
@@ -204,7 +204,7 @@ impl VethAdoption {
 
         for container in containers {
             // Skip a container whose namespace is gone, as Docker may have given up on starting it.
-            if let Some(ns) = namespaces::mounted_at(&container.netns_path)? {
+            if let Some(ns) = mounts::namespace_at(&container.netns_path)? {
                 let facts = self.facts_about(&container);
                 self.starting.push(CandidateContainer {
                     container,
@@ -418,7 +418,7 @@ impl VethAdoption {
         // created its namespace in the meantime. Search all of Docker's namespaces.
         let root = self.data_root.clone();
         for (id, path) in spawn_blocking(move || starting::namespaces(&root)).await?? {
-            if let Some(ns) = namespaces::mounted_at(&path)?
+            if let Some(ns) = mounts::namespace_at(&path)?
                 && self.netlink().nsid_of(&ns).await? == Some(nsid)
             {
                 return internals::container_in(self.data_root.clone(), id, path)

@@ -175,7 +175,7 @@ impl StartJob {
     }
 
     fn mounted_namespace(&self) -> Result<Option<Netns>, NetError> {
-        namespaces::mounted_at(&self.namespace_path)
+        internals::mounts::namespace_at(&self.namespace_path)
     }
 
     /// Returns the container's network namespaces. Some runtimes have a second one for their own

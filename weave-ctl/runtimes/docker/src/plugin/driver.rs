@@ -11,8 +11,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use weave_container_net::plugin_pair;
 use weave_containers::{DockerNetworkId, EndpointId, JoinAdmission, JoinRequest, TrackerEvent};
-use weave_netlink::netns::HOST_ROOT;
-use weave_netlink::{Mac, Netns, mac_text};
+use weave_netlink::{Mac, mac_text};
 use weave_types::address::{IpNetwork, ipv4, network};
 use weave_types::usable;
 
@@ -308,7 +307,9 @@ impl<B: PluginBackend> Plugin<B> {
             });
         };
 
-        let namespace = Netns::open_below(Path::new(HOST_ROOT), &request.sandbox_key).ok();
+        let namespace = internals::mounts::namespace_at(&request.sandbox_key)
+            .ok()
+            .flatten();
         if wants_multicast_route && let Some(namespace) = &namespace {
             wants_multicast_route = !routes::has_multicast(namespace).await;
         }

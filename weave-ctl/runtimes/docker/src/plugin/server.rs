@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Bytes;
-use axum::http::{Method, StatusCode, Uri, header};
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -24,8 +25,11 @@ use super::PluginRefusal;
 use super::backend::PluginBackend;
 use super::driver::{IpamDriver, NetworkDriver, Plugin};
 use super::ipam::{AddressPool, parse_address};
+use crate::internals::mounts;
 
 const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
+/// The calls after which weave looks for a container's namespace.
+const CONNECTING_CALLS: [&str; 2] = ["/IpamDriver.RequestAddress", "/NetworkDriver.Join"];
 /// Time after which Docker is told that a removal is done, even if that is unfinished. Docker holds
 /// locks while it waits.
 const REMOVAL_TIMEOUT: Duration = Duration::from_millis(4500);
@@ -120,9 +124,9 @@ pub fn router<B: PluginBackend>(
     plugin: impl Fn() -> Arc<Plugin<B>> + Clone + Send + Sync + 'static,
     driver: NetworkDriver,
 ) -> Router {
-    Router::new().fallback(async move |method: Method, uri: Uri, body: Bytes| {
-        let path = if method == Method::POST {
-            uri.path()
+    Router::new().fallback(async move |head: Parts, body: Bytes| {
+        let path = if head.method == Method::POST {
+            head.uri.path()
         } else {
             ""
         };
@@ -132,6 +136,12 @@ pub fn router<B: PluginBackend>(
             body = %String::from_utf8_lossy(&body),
             "request from Docker"
         );
+
+        if CONNECTING_CALLS.contains(&path)
+            && let Some(engine) = head.extensions.get()
+        {
+            mounts::note_engine(*engine);
+        }
 
         let plugin = plugin();
         let has_body = !body.is_empty();
