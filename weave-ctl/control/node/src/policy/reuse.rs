@@ -161,7 +161,14 @@ impl Policy {
     ) {
         let mut policies = Vec::new();
         let mut is_selected = false;
-        for identity in self.history.other_owners(claim.address, workload) {
+        let former_owners = self.history.other_owners(claim.address, workload);
+        let mut concerned = if former_owners.is_empty() {
+            BTreeSet::new()
+        } else {
+            self.absent_enforcers(context, world)
+        };
+
+        for identity in former_owners {
             let mut both = identity.iter().chain(workload);
             is_selected |= both.any(|holder| world.enforced_on(Some(holder)).is_some());
             let former = LocalPort {
@@ -175,7 +182,7 @@ impl Policy {
             policies.extend(enforced.cloned());
         }
 
-        let mut concerned = self.subject_hosts(context, world, &policies);
+        concerned.extend(self.subject_hosts(context, world, &policies));
         // A host that forwards a connection applies the rules of both endpoints, so every
         // forwarding host has to confirm as well.
         if is_selected || !policies.is_empty() {
@@ -191,6 +198,31 @@ impl Policy {
             self.channel.claims = self.history.claims();
             self.channel.ask(hosts);
         }
+    }
+
+    /// Returns the absent hosts that have a policy to enforce. Their rules may be those of any earlier
+    /// policy, and so may admit any former owner of an address.
+    fn absent_enforcers(&self, context: &PolicyContext<'_>, world: &World) -> BTreeSet<PeerName> {
+        if world.enforced_on(None).is_none() {
+            return BTreeSet::new();
+        }
+
+        let standing = self.members.standing(context);
+        let is_absent = |host: PeerName| standing(host) == OriginStanding::Absent;
+        let records = &self.channel.records;
+
+        let mut hosts: BTreeSet<_> = records
+            .forwarders()
+            .filter(|host| is_absent(*host))
+            .collect();
+        for (host, endpoint) in records.remote_endpoints() {
+            if is_absent(host) && !hosts.contains(&host) {
+                let holder = self.cluster.owner(endpoint);
+                let workload = holder.as_ref().map(|holder| &*holder.workload);
+                hosts.extend(world.enforced_on(workload).map(|_| host));
+            }
+        }
+        hosts
     }
 
     /// Records the confirmations that have arrived from other hosts.
