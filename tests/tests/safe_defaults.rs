@@ -145,6 +145,59 @@ fn an_audit_replaces_an_enforced_policy_only_on_request() {
 
 #[test]
 #[ignore = "needs root"]
+fn a_policy_without_a_namespace_is_refused_if_it_misses_its_containers() {
+    Plan::mesh(1).test("no-namespace", |lab| {
+        let host = lab.host(1)?;
+        host.launch(&[])?;
+        host.attach(
+            &host.container("db")?,
+            &["--namespace=shop", "--label=app=db"],
+        )?;
+
+        let mut closed = network_policy("closed", "db", json!({"ingress": []}));
+        let refusal = run_with_file(host, &["apply"], &closed.to_string())?.fails_with(1)?;
+        ensure!(refusal.contains("would select some in: shop."), "{refusal}");
+        host.sh("! weave-ctl policy list | grep closed")?;
+
+        closed["metadata"]["namespace"] = json!("default");
+        apply(host, &[closed, network_policy("later", "queue", json!({}))])
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_member_cannot_join_again_with_a_token_for_other_rights() {
+    Plan::mesh(2).test("join-again", |lab| {
+        let (admin, member) = (lab.host(1)?, lab.host(2)?);
+        admin.sh("weave-ctl init --no-restart")?;
+        let invite = |options: &str| admin.sh(&format!("weave-ctl invite --token-only {options}"));
+        let name = member.peer_name();
+        let join =
+            |token: &str| member.weave(&["join", "--no-restart", "--name", &name, token.trim()]);
+
+        let first = invite("--project shop")?;
+        join(&first)?.ok()?;
+        for options in ["", "--project shop"] {
+            join(&invite(options)?)?.ok()?;
+        }
+
+        for is_running in [true, false] {
+            if !is_running {
+                member.weave(&["stop"])?.ok()?;
+            }
+            for options in ["--admin", "--project blog", "--ephemeral"] {
+                let refusal = join(&invite(options)?)?.fails_with(1)?;
+                ensure!(refusal.contains("a member already"), "{options}: {refusal}");
+            }
+        }
+
+        admin.weave(&["stop"])?.ok()?;
+        join(&first)?.ok().map(drop)
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
 fn each_member_has_a_name_of_its_own() {
     Plan::mesh(3).test("nicknames", |lab| {
         let (admin, second, worker) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);

@@ -357,7 +357,8 @@ impl HostTrust {
     }
 
     /// Admits the host with `key`, consuming one use of the invitation token `id`. `now` is in Unix
-    /// seconds, and `owners` are the peers in the address ring.
+    /// seconds, and `owners` are the peers in the address ring. A member only learns whether it has the
+    /// token's rights.
     pub(crate) fn redeem(
         &mut self,
         now: i64,
@@ -372,6 +373,12 @@ impl HostTrust {
             .iter()
             .find(|invitation| invitation.id == id)
             .ok_or(AdmissionRefusal::UnknownToken)?;
+        if let Some(member) = ours.roster.member(key) {
+            return invitation
+                .is_met_by(member)
+                .then_some(())
+                .ok_or(AdmissionRefusal::OtherRights);
+        }
         if invitation.check(now, &ours.roster)? == 0 {
             return Err(AdmissionRefusal::NoFreeUse);
         }

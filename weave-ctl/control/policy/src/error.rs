@@ -48,6 +48,10 @@ pub enum PolicyError {
     Field(#[from] InvalidField),
     #[error("{0} is there twice: rename or remove one")]
     Duplicate(DocumentId),
+    #[error(
+        "{0} has no namespace, and selects no container in 'default'. It would select some in: {1}. Set metadata.namespace to the one that you mean"
+    )]
+    OtherNamespace(String, String),
     #[error("{0}")]
     Record(&'static str),
     #[error("it is not signed by a host that may publish it")]

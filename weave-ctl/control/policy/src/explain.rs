@@ -9,7 +9,7 @@ mod near_miss;
 mod node_port;
 mod separation;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use weave_api_types::v1::policy::{
@@ -21,10 +21,12 @@ use weave_types::name::PeerName;
 use weave_types::network::Networks;
 
 use crate::Direction;
-use crate::document::{Document, DocumentId, DocumentKind, PolicyAction, Tier};
+use crate::document::{Document, DocumentId, DocumentKind, PolicyAction, Tier, join};
 use crate::rules::{Decision, PlacedRule, RuleSet};
+use crate::selector::SelectorMatch;
 use crate::workload::{Port, Workload};
 use crate::world::{RemoteEnd, World};
+use crate::yaml::WrittenDocument;
 use crate::{PolicyError, sandbox};
 
 impl From<&DocumentId> for DocumentName {
@@ -176,6 +178,36 @@ pub fn find_document<'a>(
             found.into_iter().map(DocumentId::full_path).collect(),
         )),
     }
+}
+
+/// Checks that a NetworkPolicy without a namespace is not meant for another than the default one.
+///
+/// # Errors
+/// If it selects no container there, but would elsewhere.
+pub fn check_namespace(world: &World, written: &WrittenDocument) -> Result<(), PolicyError> {
+    let document = &written.document;
+    let is_implied = document.id.kind == DocumentKind::NetworkPolicy && !written.names_namespace;
+    let Some(policy) = document.policy.as_ref().filter(|_| is_implied) else {
+        return Ok(());
+    };
+
+    let mut namespaces = BTreeSet::new();
+    for workload in world.owners.values().map(|holder| &holder.workload) {
+        if world.is_subject(document, workload) {
+            return Ok(());
+        }
+        if policy.subject.labels.selects(workload) != SelectorMatch::No {
+            namespaces.insert(workload.namespace.as_str());
+        }
+    }
+
+    if namespaces.is_empty() {
+        return Ok(());
+    }
+    Err(PolicyError::OtherNamespace(
+        document.id.name.clone(),
+        join(namespaces, ", "),
+    ))
 }
 
 /// Describes a document that is being applied, including signs that it may protect less than its

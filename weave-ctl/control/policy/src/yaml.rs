@@ -15,11 +15,29 @@ use crate::field::{Field, InvalidField};
 /// Maximum size of a file, in bytes.
 pub const MAX_FILE: usize = 8 << 20;
 
+/// A document as its author has written it.
+#[derive(Debug)]
+pub struct WrittenDocument {
+    pub document: Document,
+    /// Whether it has `metadata.namespace`.
+    pub names_namespace: bool,
+}
+
 /// Reads all documents of a file, including the items of a `List`.
 ///
 /// # Errors
 /// The first mistake, as `FILE:LINE: FIELD: REASON`.
 pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, PolicyError> {
+    let all = parse_as_written(file, text)?.into_iter();
+
+    Ok(all.map(|written| written.document).collect())
+}
+
+/// Like [`parse`], but tells what was left out.
+///
+/// # Errors
+/// As there.
+pub fn parse_as_written(file: &str, text: &str) -> Result<Vec<WrittenDocument>, PolicyError> {
     if text.len() > MAX_FILE {
         return Err(PolicyError::TooLarge(file.to_owned(), MAX_FILE));
     }
@@ -45,7 +63,7 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, PolicyError> {
             PolicyError::from(invalid).at(format!("{file}:{line}"))
         })?;
 
-        for document in &documents {
+        for WrittenDocument { document, .. } in &documents {
             if !seen.insert(document.id.clone()) {
                 return Err(
                     PolicyError::Duplicate(document.id.clone()).at(format!("{file}:{first_line}"))
@@ -58,16 +76,23 @@ pub fn parse(file: &str, text: &str) -> Result<Vec<Document>, PolicyError> {
     Ok(all)
 }
 
-fn documents(value: &Value) -> Result<Vec<Document>, InvalidField> {
+fn documents(value: &Value) -> Result<Vec<WrittenDocument>, InvalidField> {
+    let read = |root: &Field<'_>| {
+        Ok(WrittenDocument {
+            document: Document::read(root)?,
+            names_namespace: root.get("metadata").get("namespace").exists(),
+        })
+    };
+
     let root = Field::strict(value);
     if !root.exists()
         || value["kind"]
             .as_str()
             .is_some_and(|kind| kind.ends_with("List"))
     {
-        return root.get("items").list(Document::read);
+        return root.get("items").list(read);
     }
-    Ok(vec![Document::read(&root)?])
+    Ok(vec![read(&root)?])
 }
 
 /// YAML value with the positions of its parts.

@@ -10,7 +10,6 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use futures_util::future::{TryFutureExt as _, select_ok};
 use weave_api_types::hosts;
 use weave_api_types::v1::cluster::InitCluster;
 use weave_client::output::progress;
@@ -19,12 +18,11 @@ use weave_daemon::host_key;
 use weave_daemon::options::LaunchOptions;
 use weave_membership::roster::token::{DamagedToken, JoinToken, TOKEN_PREFIX};
 use weave_membership::roster::{Applicant, Credentials, HostRole, Roster, SecretKey};
-use weave_node_handle::peer_names;
 use weave_process::lock::DaemonLock;
-use weave_transport::{self as transport, IssuerConnection};
 
+use super::issuer::{check_rights, redeem};
 use super::layers::ConfigLayers;
-use super::{Flags, LaunchArgs, range, saved};
+use super::{Flags, LaunchArgs, saved};
 use crate::supervision::RUNNING;
 use crate::trust::{read_secret, recovery_text, secret_of};
 use crate::{Env, Failure, Outcome, block_on, need_root, note, out};
@@ -199,26 +197,15 @@ pub fn join(start: StartArgs, words: &[String], env: &Env) -> Outcome {
 
     check_unchanged(&layers, env)?;
     check_lease(env)?;
-    out("This host is already a member of that cluster. Nothing was changed.\n");
-    if let Some(cluster) = cluster
-        && let Some(own) = cluster.hosts.iter().find(|host| host.key == cluster.key)
-    {
-        note(&unused_token(own));
+    if let ClusterEntryMode::Join(token) = &entry {
+        let saved = host_key::load(&layers.directories(&env.paths)).map_err(error_with_causes)?;
+        let credentials =
+            saved.ok_or_else(|| failure!("This host's key is not saved. Run 'weave doctor'."))?;
+        block_on(check_rights(token, &credentials, &layers.config()?))?;
     }
-    Ok(())
-}
 
-/// Says what a member may do. Only the issuer of a token knows what that would have allowed.
-fn unused_token(own: &hosts::Host) -> String {
-    let rights = match (own.role, own.projects.as_slice()) {
-        (hosts::Role::Admin, _) => "an admin".to_owned(),
-        (_, []) => "a member that may run any project".to_owned(),
-        (_, projects) => format!("a member that may run {}", projects.join(", ")),
-    };
-    format!(
-        "NOTE: the token was not used, so this host stays {rights}. To change that, run 'weave scope' or 'weave grant' \
-         on an admin. 'weave recover' makes this host an admin."
-    )
+    out("This host is already a member of that cluster. Nothing was changed.\n");
+    Ok(())
 }
 
 /// Fails if this is an ephemeral host that cannot obtain a lease, which suggests that it was
@@ -359,14 +346,14 @@ impl ClusterEntryMode {
     pub(super) fn enter(&self, options: &LaunchOptions) -> Result<Vec<String>, Failure> {
         let directories = &options.saved_password.directories;
         let saved = host_key::load(directories).map_err(error_with_causes)?;
-        let roster = saved.as_ref().map(|saved| &saved.roster);
         let own = saved.as_ref().and_then(|saved| saved.own());
 
-        match (self, own.zip(roster)) {
+        match (self, own.zip(saved.as_ref())) {
             // An earlier attempt has already joined this cluster, so don't redeem the token again.
-            (Self::Join(token), Some((own, roster)))
-                if own.is_member() && roster.root().fingerprint() == token.cluster =>
+            (Self::Join(token), Some((own, saved)))
+                if own.is_member() && saved.roster.root().fingerprint() == token.cluster =>
             {
+                block_on(check_rights(token, saved, &options.config))?;
                 note("NOTE: this host is a member already, so the token is not used.");
                 return Ok(issuer_as_peer(token.addresses.clone()));
             }
@@ -447,42 +434,4 @@ fn save_credentials(options: &LaunchOptions, key: &SecretKey, roster: Roster) ->
 
     host_key::save(&options.saved_password.directories, &credentials)
         .map_err(|error| error_with_causes(error.context("cannot save this host's key")))
-}
-
-/// Tries all addresses of the token's issuer in parallel, and redeems the token at the first that
-/// answers. Returns the cluster's roster and that address.
-async fn redeem(
-    token: &JoinToken,
-    key: &SecretKey,
-    host: Applicant,
-    options: &LaunchOptions,
-) -> Result<(Roster, String), Failure> {
-    let errors = std::cell::RefCell::new(Vec::new());
-    let meet = async |address: &String| -> anyhow::Result<_> {
-        let peer = peer_names::resolve(address, options.config.port, options.config.host).await?;
-        range::check_host(options, peer.addr.ip())?;
-        let stream = transport::dial(peer.addr, options.config.host).await?;
-        range::check_host(options, stream.local_addr()?.ip())?;
-        Ok((
-            IssuerConnection::meet(stream, token, key).await?,
-            address.clone(),
-        ))
-    };
-
-    let failed = |error| errors.borrow_mut().push(format!("  {error}\n"));
-    let attempts = token
-        .addresses
-        .iter()
-        .map(|address| Box::pin(meet(address).map_err(failed)));
-    let Ok(((issuer, address), _)) = select_ok(attempts).await else {
-        bail!(
-            "Cannot reach the host that issued the token, which stays valid:\n{}Check that weave runs there and that its firewall allows that TCP port. \
-             For localhost, check that the SSH tunnel is open. If it has another address from here, run 'weave invite --address ADDRESS' there.",
-            errors.borrow().concat()
-        );
-    };
-
-    let joined = issuer.join(token, key, host).await;
-    let roster = joined.map_err(|error| failure!("Cannot join: {error}"))?;
-    Ok((roster, address))
 }

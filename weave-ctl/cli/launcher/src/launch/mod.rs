@@ -5,6 +5,7 @@ mod conflicts;
 mod dns;
 mod entry;
 mod flags;
+mod issuer;
 pub mod layers;
 mod migrate;
 mod options;

@@ -54,4 +54,9 @@ pub enum AdmissionRefusal {
     NotSaved,
     #[error("it cannot sign this admission: the nickname is not valid, or the roster is full")]
     Unacceptable,
+    #[error(
+        "this host is a member already, without the role or the grants of this token. Give them with 'weave scope' or 'weave grant' on an admin, \
+         or run 'weave reset' here, and join again"
+    )]
+    OtherRights,
 }

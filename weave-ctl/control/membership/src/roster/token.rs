@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use weave_types::name::PeerName;
 
 use super::setting::ClusterSetting;
-use super::{AdmissionRefusal, Fingerprint, Grants, Hex, HostRole, Roster};
+use super::{AdmissionRefusal, Fingerprint, Grants, Hex, HostRole, Roster, RosterHost};
 
 /// Beginning of every token.
 pub const TOKEN_PREFIX: &str = "WEAVE1-";
@@ -166,6 +166,16 @@ impl Invitation {
         let mut earlier = earlier.into_iter();
         self.is_admin
             || earlier.all(|(key, host)| !roster.admins.contains(key) && host.grants == self.grants)
+    }
+
+    /// Returns whether a member already has what this invitation would give it. A plain one asks for
+    /// nothing.
+    #[must_use]
+    pub fn is_met_by(&self, host: &RosterHost) -> bool {
+        (!self.is_admin || host.role == HostRole::Admin)
+            && (self.absence.is_none() || host.lease.is_some())
+            && (self.grants.is_default()
+                || (self.grants == host.grants && host.role != HostRole::Admin))
     }
 
     /// Returns the number of hosts that may still join. For ephemeral hosts this can be 0 without

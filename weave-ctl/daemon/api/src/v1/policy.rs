@@ -12,7 +12,8 @@ use weave_api_types::v1::policy::{
 use weave_node::ReportDetail;
 use weave_node::policy::PolicyView;
 use weave_policy::document::{Document, DocumentId, DocumentKind};
-use weave_policy::{explain, yaml};
+use weave_policy::explain;
+use weave_policy::yaml::{self, WrittenDocument};
 
 use super::host::HostApiState;
 use super::rejected;
@@ -26,15 +27,19 @@ pub(super) async fn apply(
     host: Arc<HostApiState>,
     request: ApplyPolicies,
 ) -> Result<PolicyChange, Error> {
-    let mut documents: Vec<_> = parse(&request.files)?.into_values().collect();
-    if request.audit {
-        documents = documents
-            .into_iter()
-            .map(Document::into_audit_mode)
-            .collect();
+    let files = parse(&request.files)?;
+    let before = view(&host).await?.world;
+
+    let mut documents = Vec::new();
+    for written in files.into_values() {
+        block_in_place(|| explain::check_namespace(&before, &written)).map_err(rejected)?;
+        documents.push(if request.audit {
+            written.document.into_audit_mode()
+        } else {
+            written.document
+        });
     }
 
-    let before = view(&host).await?.world;
     let applied: Vec<_> = block_in_place(|| {
         documents
             .iter()
@@ -160,25 +165,25 @@ pub(super) async fn denials(
 
 /// Parses the documents of all files. Fails if a file is invalid or empty, or if a document occurs
 /// twice.
-fn parse(files: &[PolicyFile]) -> Result<BTreeMap<DocumentId, Document>, Error> {
+fn parse(files: &[PolicyFile]) -> Result<BTreeMap<DocumentId, WrittenDocument>, Error> {
     let mut all = BTreeMap::new();
     for PolicyFile { name, text } in files {
-        let documents = block_in_place(|| yaml::parse(name, text)).map_err(rejected)?;
+        let documents = block_in_place(|| yaml::parse_as_written(name, text)).map_err(rejected)?;
         block_in_place(|| {
             documents
                 .iter()
-                .try_for_each(weave_policy::compile::check_size)
+                .try_for_each(|written| weave_policy::compile::check_size(&written.document))
         })
         .map_err(rejected)?;
         if documents.is_empty() {
             return Err(rejected(format!("{name} contains no document")));
         }
 
-        for document in documents {
-            if let Some(duplicate) = all.insert(document.id.clone(), document) {
+        for written in documents {
+            if let Some(duplicate) = all.insert(written.document.id.clone(), written) {
                 return Err(rejected(format!(
                     "{name}: {} is also in another file: rename or remove one",
-                    duplicate.id
+                    duplicate.document.id
                 )));
             }
         }
