@@ -169,7 +169,7 @@ fn a_policy_without_a_namespace_is_refused_if_it_misses_its_containers() {
 fn a_member_cannot_join_again_with_a_token_for_other_rights() {
     Plan::mesh(2).test("join-again", |lab| {
         let (admin, member) = (lab.host(1)?, lab.host(2)?);
-        admin.sh("weave-ctl init --no-restart")?;
+        admin.sh("weave-ctl init --no-restart --nickname admin")?;
         let invite = |options: &str| admin.sh(&format!("weave-ctl invite --token-only {options}"));
         let name = member.peer_name();
         let join =
