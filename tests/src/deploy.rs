@@ -22,7 +22,7 @@ while [ "$1" != -- ]; do shift; done
 host=$(dirname "$0")/$2
 shift 2
 [ -e "$host" ] || exit 255
-[ "$1" = docker ] || printf 'Welcome\nno line feed'
+[ "${1%% *}" = docker ] || printf 'Welcome\nno line feed'
 [ -z "$SENT" ] || { tee -a "$SENT" | "$host" "$*"; exit; }
 [ -n "$CUT" ] || exec "$host" "$*"
 

@@ -191,6 +191,8 @@ fn a_member_cannot_join_again_with_a_token_for_other_rights() {
             }
         }
 
+        // Only another token than its own makes a member ask the issuer.
+        join(&first)?.ok()?;
         admin.weave(&["stop"])?.ok()?;
         join(&first)?.ok().map(drop)
     });
