@@ -5,7 +5,7 @@
 //! | what is refused about the project, the cluster or the checkout | `checks` |
 //! | which services a server gets | `deploy`, and `recall` for an earlier release |
 //! | which image a service gets | `images` |
-//! | where data lies, and what keeps it safe | `holdings`, `data`, `keeping` |
+//! | where data lies, and what keeps it safe | `holdings`, `data`, `losses`, `keeping` |
 //! | what a mount gets, and which files are written or deleted | `mounts`, `files` |
 //! | whether a service's containers change | `changes` |
 //! | the order of the steps | `order`, `steps`, `rollout` |
