@@ -15,9 +15,8 @@ pub(crate) const PACKAGE: &str = "previous/package";
 /// Commits whose formats every later build must accept, oldest first. A new version of a format adds
 /// one, and a stage of `cargo xtask qualify` for the one before.
 pub(crate) const FORMATS: [&str; 2] = [
-    // Protocol 2, data 4 and API 1.
-    "48edd22b", // Format 1 of deployed projects.
-    "e6c74b78",
+    "48edd22b", // Protocol 2, data 4 and API 1.
+    "e6c74b78", // Format 1 of deployed projects.
 ];
 /// Environment variable that names another commit to upgrade from.
 pub(crate) const VARIABLE: &str = "WEAVE_PREVIOUS";
