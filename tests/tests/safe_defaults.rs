@@ -240,32 +240,28 @@ fn each_member_has_a_name_of_its_own() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_cluster_whose_password_has_invisible_characters_stays_together() {
+fn only_a_file_loses_the_invisible_characters_of_its_password() {
     const PASSWORD: &str = "correct horse battery staple";
 
-    Plan::mesh(3).without_keys().test("crlf-password", |lab| {
-        let (upgraded, old, new) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
-        let file = upgraded.run_dir().with_file_name("password");
+    Plan::mesh(2).without_keys().test("crlf-password", |lab| {
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        let peer = first.address().to_string();
+        let file = first.run_dir().with_file_name("password");
         fs::write(&file, format!("\u{feff}{PASSWORD}\r\n"))?;
-        let from_file = format!("--password-file={}", file.display());
 
-        // An argument counts byte for byte, so these hosts run on all that the file contains.
+        first.launch(&[&format!("--password-file={}", file.display())])?;
+        second.launch(&[&format!("--password={PASSWORD}"), &peer])?;
+        second.wait_connection_to(first, &["established"])?;
+
+        // An argument counts byte for byte, also after it has passed through the saved copy.
         let exact = format!("--password=\u{feff}{PASSWORD}\r");
-        upgraded.launch(&[&exact])?;
-        old.launch(&[&exact, &upgraded.address().to_string()])?;
-        old.wait_connection_to(upgraded, &["established"])?;
-
-        upgraded.weave(&["stop"])?.ok()?;
-        upgraded.launch(&[&from_file, "--no-restart=false"])?;
-        upgraded.wait_connection_to(old, &["established"])?;
-        upgraded.weave(&["restart"])?.ok()?;
-        upgraded.wait_connection_to(old, &["established"])?;
-
-        new.launch(&[
-            &format!("--password={PASSWORD}"),
-            &upgraded.address().to_string(),
-        ])?;
-        new.wait_connection_to(upgraded, &["established"]).map(drop)
+        for host in [first, second] {
+            host.weave(&["stop"])?.ok()?;
+        }
+        first.launch(&[&exact, "--no-restart=false"])?;
+        second.launch(&[&exact, &peer])?;
+        first.weave(&["restart"])?.ok()?;
+        first.wait_connection_to(second, &["established"]).map(drop)
     });
 }
 

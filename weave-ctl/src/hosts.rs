@@ -7,6 +7,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use encoding_rs_io::DecodeReaderBytes;
 use weave_api_types::Router;
 use weave_api_types::hosts::Cluster;
 use weave_api_types::v1::cluster::{ApplyRevocation, ListInvitations, LockCluster};
@@ -232,8 +233,8 @@ pub(super) fn confirmed(by_all_hosts: bool) -> Outcome {
 
 async fn apply_revocation(mut record: String, env: &Env) -> Outcome {
     if record == "-" {
-        let text = std::io::read_to_string(std::io::stdin()).map_err(Failure::error)?;
-        text.trim_start_matches('\u{feff}').clone_into(&mut record);
+        let input = DecodeReaderBytes::new(std::io::stdin());
+        record = std::io::read_to_string(input).map_err(Failure::error)?;
     }
 
     out(&env

@@ -8,6 +8,7 @@ use std::fs;
 use std::io::{self, Read};
 use std::time::Duration;
 
+use encoding_rs_io::DecodeReaderBytes;
 use serde_json::json;
 use weave_api_types::v1::Operation;
 use weave_api_types::v1::policy::{
@@ -314,7 +315,7 @@ fn read_file(name: String) -> Result<PolicyFile, Failure> {
             "{name} is a directory: list its files, as in -f {name}/*.yaml"
         )),
         Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(failure!(
-            "{name} is not UTF-8 text. It may be UTF-16 or Latin-1: save it as UTF-8"
+            "{name} is not UTF-8 text. It may be Latin-1: save it as UTF-8"
         )),
         Err(error) => Err(failure!("cannot read {name}: {error}")),
     }
@@ -323,7 +324,7 @@ fn read_file(name: String) -> Result<PolicyFile, Failure> {
 /// Reads at most one byte more than the size limit, which is enough for the caller to detect an
 /// oversized file.
 fn read_limited(source: impl Read) -> io::Result<String> {
-    io::read_to_string(source.take(MAX_FILE as u64 + 1))
+    io::read_to_string(DecodeReaderBytes::new(source).take(MAX_FILE as u64 + 1))
 }
 
 async fn watch(client: &DaemonClient, format: Format) -> Outcome {

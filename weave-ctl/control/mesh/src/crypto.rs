@@ -45,23 +45,6 @@ impl Password {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
-
-    /// Returns the password without what editors add invisibly: a byte order mark, carriage returns,
-    /// and white space around it or at the ends of its lines.
-    #[must_use]
-    pub fn trimmed(&self) -> Self {
-        let text = self
-            .0
-            .strip_prefix("\u{feff}".as_bytes())
-            .unwrap_or(&self.0);
-        let lines = text.trim_ascii().split(|byte| *byte == b'\n');
-        Self(
-            lines
-                .map(<[u8]>::trim_ascii_end)
-                .collect::<Vec<_>>()
-                .join(&b'\n'),
-        )
-    }
 }
 
 impl FromStr for Password {

@@ -39,17 +39,12 @@ impl SavedPassword {
     /// Returns the passwords of a daemon that starts with `current`. An unfinished change to that
     /// password continues.
     ///
-    /// If the saved password differs only by invisible characters, the other hosts may still use it,
-    /// so a change from it begins.
-    ///
     /// # Errors
     /// If the saved passwords cannot be read.
     pub fn starting_with(&self, current: Password) -> io::Result<Passwords> {
-        let previous = match self.load()? {
-            Some(saved) if saved.current == current => saved.previous,
-            Some(saved) if saved.current.trimmed() == current => Some(saved.current),
-            _ => None,
-        };
+        let saved = self.load()?.filter(|saved| saved.current == current);
+        let previous = saved.and_then(|saved| saved.previous);
+
         Ok(Passwords { current, previous })
     }
 

@@ -6,10 +6,11 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, PipeReader, Read as _, Write as _};
+use std::io::{self, PipeReader, Read, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use encoding_rs_io::DecodeReaderBytes;
 use weave_client::env::PASSWORD;
 use weave_daemon::options::LaunchOptions;
 use weave_host_net::weave_link::WeaveLink;
@@ -52,10 +53,8 @@ pub(super) fn choose(
             ));
         }
         (Some(password), None) => password.clone(),
-        (None, Some(file)) if args.exact_password || args.plan.is_some() => {
-            read_exact(file, "password")?
-        }
-        (None, Some(file)) => read_for_launch(file, options)?,
+        (None, Some(file)) if args.exact_password => read_exact(file)?,
+        (None, Some(file)) => read(file, "password")?,
         (None, None) if args.decides_on_password(env) => env.password.clone(),
         (None, None) => return configured(options),
     };
@@ -104,29 +103,9 @@ fn configured(options: &LaunchOptions) -> Result<Option<Password>, Failure> {
         return Ok(None);
     }
 
-    let password = read_for_launch(file, options)?;
+    let password = read(file, "password")?;
     check(&password)?;
     Ok(Some(password))
-}
-
-/// Reads the user's password file. If `weave password change` has replaced its exact content by
-/// another password, that content is returned, so that [`keep`] recognises it.
-fn read_for_launch(file: &Path, options: &LaunchOptions) -> Result<Password, Failure> {
-    let exact = read_exact(file, "password")?;
-    let trimmed = trim(&exact, file, "password")?;
-
-    let saved = &options.saved_password;
-    let is_current = saved
-        .load()
-        .map_err(fatal)?
-        .is_some_and(|saved| saved.current == trimmed);
-    Ok(
-        if saved.was_replaced(&exact).map_err(fatal)? && !is_current {
-            exact
-        } else {
-            trimmed
-        },
-    )
 }
 
 /// Checks that later launches can safely read their password from this file. It must be a regular
@@ -229,26 +208,34 @@ pub(crate) fn check(password: &Password) -> Result<Option<&'static str>, Failure
 
 /// Reads a password or another secret from a file that a person may have saved with any editor.
 pub(crate) fn read(path: &Path, what: &str) -> Result<Password, Failure> {
-    trim(&read_exact(path, what)?, path, what)
-}
+    let text = read_limited(DecodeReaderBytes::new(open(path, what)?));
+    let text = text.map_err(|error| unreadable(path, what, &error))?;
 
-fn trim(exact: &Password, path: &Path, what: &str) -> Result<Password, Failure> {
-    let bytes = exact.as_bytes();
-    let has_utf16_mark = bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff");
-    if has_utf16_mark && bytes.contains(&0) {
-        return Err(fatal(format!(
-            "the {what} in {} is UTF-16 text: save it as UTF-8.",
-            path.display()
-        )));
-    }
-
-    Some(exact.trimmed())
+    Some(trimmed(&text))
         .filter(|secret| !secret.is_empty())
         .ok_or_else(|| empty(path, what))
 }
 
-/// Reads a secret from a file, without its final newline.
-fn read_exact(path: &Path, what: &str) -> Result<Password, Failure> {
+/// Returns a secret without the white space around it, and at the ends of its lines.
+fn trimmed(text: &[u8]) -> Password {
+    let lines = text.trim_ascii().split(|byte| *byte == b'\n');
+    let lines: Vec<&[u8]> = lines.map(<[u8]>::trim_ascii_end).collect();
+
+    Password::new(lines.join(&b'\n'))
+}
+
+/// Reads a password that weave has written, without its final newline.
+fn read_exact(path: &Path) -> Result<Password, Failure> {
+    let line = read_limited(open(path, "password")?);
+    let line = line.map_err(|error| unreadable(path, "password", &error))?;
+
+    match line.strip_suffix(b"\n").unwrap_or(&line) {
+        [] => Err(empty(path, "password")),
+        bytes => Ok(Password::new(bytes.to_vec())),
+    }
+}
+
+fn open(path: &Path, what: &str) -> Result<File, Failure> {
     let shown = path.display();
 
     let file = File::open(path).map_err(|error| unreadable(path, what, &error))?;
@@ -262,23 +249,17 @@ fn read_exact(path: &Path, what: &str) -> Result<Password, Failure> {
         ));
     }
 
+    Ok(file)
+}
+
+fn read_limited(source: impl Read) -> io::Result<Zeroizing<Vec<u8>>> {
     // Allocate enough up front, because growing the buffer would leave a copy of the password in
     // memory.
     let mut bytes = Zeroizing::new(Vec::with_capacity(2 * MAX_LENGTH));
     // One byte for the newline, and one more to detect a password that is too long.
-    let limit = MAX_LENGTH as u64 + 2;
-    file.take(limit)
-        .read_to_end(&mut bytes)
-        .map_err(|error| unreadable(path, what, &error))?;
-    if bytes.last() == Some(&b'\n') {
-        bytes.pop();
-    }
+    source.take(MAX_LENGTH as u64 + 2).read_to_end(&mut bytes)?;
 
-    if bytes.is_empty() {
-        return Err(empty(path, what));
-    }
-
-    Ok(Password::new(std::mem::take(&mut bytes)))
+    Ok(bytes)
 }
 
 fn empty(path: &Path, what: &str) -> Failure {
@@ -408,21 +389,20 @@ mod tests {
         };
 
         for content in [
-            "a b\nc",
-            "a b\r\nc\r\n",
-            "\u{feff}a b\nc\n",
-            "\na b \nc \t\n\n",
+            &b"a b\nc"[..],
+            b"a b\r\nc\r\n",
+            b"\xef\xbb\xbfa b\nc\n",
+            b"\na b \nc \t\n\n",
+            b"\xff\xfea\0 \0b\0\r\0\n\0c\0",
+            b"\xfe\xff\0a\0 \0b\0\n\0c\0\n",
         ] {
-            let password = saved_as(content.as_bytes()).unwrap();
+            let password = saved_as(content).unwrap();
             assert_eq!(password.as_bytes(), b"a b\nc", "{content:?}");
         }
-        for (content, cause) in [
-            (&b"\xff\xfea\0"[..], "UTF-16"),
-            (b"\xef\xbb\xbf \r\n", "is empty"),
-        ] {
-            let error = saved_as(content).unwrap_err().text;
-            assert!(error.contains(cause), "{error}");
-        }
+
+        assert_eq!(saved_as(b"\x80\0\xff").unwrap().as_bytes(), b"\x80\0\xff");
+        let error = saved_as(b"\xef\xbb\xbf \r\n").unwrap_err().text;
+        assert!(error.contains("is empty"), "{error}");
     }
 
     #[test]

@@ -245,7 +245,8 @@ fn restartable_args(
         saved.map_err(|e| failed("save the password", &e))?;
 
         let file = directory.join(file_names::PASSWORD);
-        all.extend(["--password-file".to_owned(), file.display().to_string()]);
+        all.extend(["--exact-password", "--password-file"].map(str::to_owned));
+        all.push(file.display().to_string());
     }
 
     all.push(plan.to_owned());
