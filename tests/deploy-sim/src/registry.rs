@@ -28,7 +28,7 @@ impl Artifact {
     pub fn digest(&self) -> Option<String> {
         self.build
             .is_none()
-            .then(|| format!("{}@{}", self.repository, self.version))
+            .then(|| format!("{}@sha256:{:064}", self.repository, self.version))
     }
 
     /// The registry's dates follow its versions. Between `latest` and another tag, nothing else tells them.
@@ -51,7 +51,7 @@ impl Artifact {
     }
 
     pub(crate) fn by_digest(digest: &str) -> Option<Self> {
-        let (repository, version) = digest.split_once('@')?;
+        let (repository, version) = digest.split_once("@sha256:")?;
 
         Some(Self {
             repository: repository.to_owned(),

@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
+use oci_spec::distribution::Reference;
 use serde::{Deserialize, Serialize};
 
 use crate::data::MachineId;
@@ -72,16 +73,15 @@ impl Image {
     /// Returns the reference by which a registry has exactly this image.
     #[must_use]
     pub fn digest(&self) -> Option<&String> {
-        let repository = repository_of(&self.name);
         let mut digests = self.digests.iter().filter(|_| !self.is_built);
 
-        digests.find(|digest| repository.ends_with(repository_of(digest)))
+        digests.find(|digest| is_same_repository(&self.name, digest))
     }
 
     /// Compares the versions in the tags of two images of one repository, as in `postgres:16.4-alpine`.
     #[must_use]
     pub fn compare_tags(&self, other: &Self) -> Option<Ordering> {
-        if repository_of(&self.name) != repository_of(&other.name) {
+        if self.name == other.name || !is_same_repository(&self.name, &other.name) {
             return None;
         }
 
@@ -95,29 +95,35 @@ impl Image {
     }
 }
 
-/// Splits a reference into its repository and its tag, and drops its digest.
-fn split(reference: &str) -> (&str, Option<&str>) {
-    let name = reference
-        .split_once('@')
-        .map_or(reference, |(name, _)| name);
-
-    match name.rsplit_once(':') {
-        Some((repository, tag)) if !tag.contains('/') => (repository, Some(tag)),
-        _ => (name, None),
-    }
+/// Returns a reference with the parts that Docker implies. An invalid one is left for Docker to refuse.
+///
+/// The first call takes as long as a tenth of an unchanged deployment, so compare equal texts without it.
+fn parse(reference: &str) -> Option<Reference> {
+    reference.parse().ok()
 }
 
 #[must_use]
-pub fn repository_of(reference: &str) -> &str {
-    split(reference).0
+pub fn is_same_repository(one: &str, other: &str) -> bool {
+    one == other
+        || parse(one).zip(parse(other)).is_some_and(|(one, other)| {
+            one.registry() == other.registry() && one.repository() == other.repository()
+        })
+}
+
+/// Returns the host of the registry that has an image.
+#[must_use]
+pub fn registry_of(reference: &str) -> Option<String> {
+    Some(parse(reference)?.resolve_registry().to_owned())
+}
+
+#[must_use]
+pub fn has_digest(reference: &str) -> bool {
+    reference.contains('@')
 }
 
 fn version_of(reference: &str) -> Option<Vec<u64>> {
-    let version = split(reference)
-        .1?
-        .trim_start_matches('v')
-        .split('-')
-        .next()?;
+    let reference = parse(reference)?;
+    let version = reference.tag()?.trim_start_matches('v').split('-').next()?;
 
     version
         .split('.')
@@ -125,25 +131,16 @@ fn version_of(reference: &str) -> Option<Vec<u64>> {
         .collect()
 }
 
-/// Returns a reference with the tag that it implies, unless it has a tag or a digest.
+/// Returns a reference with the registry and the tag that it implies.
 #[must_use]
-pub fn with_tag(reference: &str) -> String {
-    match split(reference) {
-        (repository, None) if repository == reference => format!("{reference}:latest"),
-        _ => reference.to_owned(),
-    }
+pub fn in_full(reference: &str) -> String {
+    parse(reference).map_or_else(|| reference.to_owned(), |parsed| parsed.whole())
 }
 
 /// Returns whether two names differ at most in the parts that Docker implies.
 #[must_use]
 pub fn is_same_name(one: &str, other: &str) -> bool {
-    let [one, other] = [one, other].map(|name| {
-        name.trim_start_matches("docker.io/")
-            .trim_start_matches("library/")
-            .trim_end_matches(":latest")
-    });
-
-    one == other
+    one == other || in_full(one) == in_full(other)
 }
 
 /// Returns the tag that keeps an image for a project when its name moves on.
@@ -181,13 +178,11 @@ mod tests {
     }
 
     #[test]
-    fn only_a_bare_name_gets_a_tag() {
-        let names = ["hub:5000/db", "db:16", "db@sha256:0"];
-
-        assert_eq!(
-            names.map(with_tag),
-            ["hub:5000/db:latest", "db:16", "db@sha256:0"]
-        );
+    fn names_differ_only_in_what_docker_does_not_imply() {
+        assert!(is_same_name("db", "docker.io/library/db:latest"));
+        assert!(is_same_name("hub:5000/db", "hub:5000/db:latest"));
+        assert!(!is_same_name("db", "hub:5000/db"));
+        assert!(!is_same_repository("ghcr.io/other/db:1", "db:1"));
     }
 
     #[test]
@@ -201,8 +196,13 @@ mod tests {
             ("postgres:9.6", "postgres:16", Some(Ordering::Less)),
             (
                 "hub:5000/db:v2.10-alpine",
-                "hub:5000/db:2.9@sha256:0",
+                &format!("hub:5000/db:2.9@sha256:{:064}", 0),
                 Some(Ordering::Greater),
+            ),
+            (
+                "docker.io/library/postgres:15",
+                "postgres:16",
+                Some(Ordering::Less),
             ),
             ("postgres:16", "postgres:16.4", None),
             ("postgres:16", "postgres", None),

@@ -2,32 +2,25 @@
 
 use docker_credential::DockerCredential;
 use weave_docker_client::registry::Login;
+use weave_release::image::registry_of;
 
 /// Returns the login that `docker pull` would use for an image.
 pub(super) fn login_for(image: &str) -> Option<Login> {
-    Some(
-        match docker_credential::get_credential(registry_of(image)).ok()? {
-            DockerCredential::IdentityToken(identity_token) => Login {
-                identity_token,
-                ..Login::default()
-            },
-            DockerCredential::UsernamePassword(username, password) => Login {
-                username,
-                password,
-                ..Login::default()
-            },
-        },
-    )
-}
+    // Docker's configuration has Docker Hub under the URL of its first API.
+    let key = match registry_of(image)? {
+        host if host == "index.docker.io" => format!("https://{host}/v1/"),
+        host => host,
+    };
 
-/// Returns the name under which Docker's configuration has the login for an image's registry.
-fn registry_of(image: &str) -> &str {
-    match image.split_once('/') {
-        Some((host, _))
-            if host != "docker.io" && (host.contains(['.', ':']) || host == "localhost") =>
-        {
-            host
-        }
-        _ => "https://index.docker.io/v1/",
-    }
+    Some(match docker_credential::get_credential(&key).ok()? {
+        DockerCredential::IdentityToken(identity_token) => Login {
+            identity_token,
+            ..Login::default()
+        },
+        DockerCredential::UsernamePassword(username, password) => Login {
+            username,
+            password,
+            ..Login::default()
+        },
+    })
 }

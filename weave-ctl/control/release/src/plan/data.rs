@@ -4,7 +4,7 @@ use super::context::{Context, Server};
 use super::holdings::{Mounts, all_records, history_of, presence_of};
 use crate::Services;
 use crate::data::{DataPlace, DataRecord, MachineId, Presence};
-use crate::image::repository_of;
+use crate::image::is_same_repository;
 use crate::ledger::Release;
 use crate::refusal::Refusal;
 use crate::share::{ServiceShare, Share};
@@ -223,9 +223,10 @@ impl DataGuard<'_> {
 
                 // Without a record of its own, the service may have been renamed, or be a tool of the same make.
                 let related = records.filter(|record| {
-                    let is_same_make = record.image.as_ref().is_some_and(|last| {
-                        repository_of(&last.name) == repository_of(&image.name)
-                    });
+                    let is_same_make = record
+                        .image
+                        .as_ref()
+                        .is_some_and(|last| is_same_repository(&last.name, &image.name));
                     own.is_none()
                         && !place.is_anonymous()
                         && record.machine == start.server.machine

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::context::{Context, Server};
 use crate::goal::{PullPolicy, Sources};
-use crate::image::{Image, is_same_name};
+use crate::image::{Image, has_digest, is_same_name};
 use crate::refusal::Refusal;
 use crate::share::{ServiceShare, Share};
 use crate::step::{Action, Reason, Step, Supply, Wave};
@@ -127,7 +127,7 @@ impl<'a> Wish<'a> {
     /// Returns the name of the group of servers that can run the same image as this one.
     pub fn group_of(self, server: &Server<'_>) -> String {
         // Only a registry can give an image its digest, so each server pulls such a one itself.
-        if self.name.contains('@') {
+        if has_digest(self.name) {
             return server.machine.0.clone();
         }
         self.platform.unwrap_or(&server.architecture).clone()

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_docker_client::EngineAddress;
 use weave_docker_client::registry::{self, Login};
-use weave_release::image::{Image, keep_tag, with_tag};
+use weave_release::image::{Image, has_digest, in_full, keep_tag};
 use weave_release::share::{ServiceShare, Share};
 
 use super::context::Agent;
@@ -69,7 +69,7 @@ pub(super) async fn references(
         if !meanings.contains_key(name) {
             let mut meaning = engine::image(name).await?.map(|image| image.id);
             let may_take = !share.left_alone.contains(service)
-                && !name.contains('@')
+                && !has_digest(name)
                 && own.named_image().name == *name
                 && (meaning.is_none() || image.is_built);
 
@@ -100,7 +100,7 @@ pub(super) async fn references(
 
 /// Notes a name that a deployment is about to introduce, so that a later one can remove it.
 async fn note_name(agent: &Agent<'_>, name: &str) -> Outcome {
-    if name.contains('@') || engine::image(name).await?.is_some() {
+    if has_digest(name) || engine::image(name).await?.is_some() {
         return Ok(());
     }
 
@@ -116,7 +116,7 @@ pub(super) async fn pull(
     login: Option<Login>,
 ) -> Result<Pulled, Failure> {
     note_name(agent, reference).await?;
-    let (url, tagged) = (engine::url(), with_tag(reference));
+    let (url, tagged) = (engine::url(), in_full(reference));
     let login = login.or_else(|| login_for(reference)).unwrap_or_default();
 
     let report = |done, total| agent.reporter.send(&Report::Bytes { done, total });
