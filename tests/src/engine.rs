@@ -11,7 +11,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
@@ -311,10 +311,24 @@ impl<'a> Engine<'a> {
     /// # Errors
     /// If Compose 2 is missing.
     pub fn install_compose(&self) -> Result<()> {
-        let program = compose_program()?;
+        self.link_compose(&compose_program()?)
+    }
+
+    /// Replaces the host's Compose by version 2.26 or 5.
+    ///
+    /// # Errors
+    /// If the link cannot be made.
+    pub fn install_other_compose(&self, version: &str) -> Result<()> {
+        self.link_compose(&target_dir().join(format!("tools/compose-{version}/bin/docker-compose")))
+    }
+
+    fn link_compose(&self, program: &Path) -> Result<()> {
         let plugins = directory(self.host)?.join("client/cli-plugins");
         fs::create_dir_all(&plugins)?;
-        Ok(symlink(program, plugins.join("docker-compose"))?)
+
+        let link = plugins.join("docker-compose");
+        weave_os::file::remove(&link)?;
+        Ok(symlink(program, link)?)
     }
 
     fn import(&self) -> Result<()> {

@@ -239,14 +239,6 @@ fn a_placed_project_is_safe_to_copy_and_to_run_with_its_own_file() {
         wait_for("the network", LIMIT, || Ok(second.sh("docker network inspect shop_default").ok()))?;
         expect(second, "! docker compose -f compose.yaml up -d", &["belongs on another host"])?;
 
-        // A change that only `setup` can apply doesn't pass unnoticed, if Compose has providers.
-        write_file(second, "shop", "compose.yaml", &format!("{PLACED}\nnetworks: {{default: {{internal: true}}}}\n"))?;
-        let version = second.sh("docker compose version --short")?;
-        let version: Vec<u32> = version.split('.').map_while(|part| part.parse().ok()).collect();
-        if version >= vec![2, 36] {
-            expect(second, "! docker compose up -d", &["NOT in force"])?;
-        }
-
         // Another file with variables still replaces `.env`.
         write_file(
             second,
@@ -291,6 +283,45 @@ fn a_placed_project_is_safe_to_copy_and_to_run_with_its_own_file() {
             script,
             &["belongs on another host", "If the file is damaged"],
         )
+    });
+}
+
+#[test]
+#[ignore = "needs root, Compose 2"]
+fn a_network_that_has_become_internal_stops_every_version_of_compose() {
+    Plan::mesh(1).test("guarded", |lab| {
+        let engine = &start_engines(lab.hosts())?[0];
+        engine.launch(&[])?;
+
+        let project = |default: &str| {
+            let services = "services: {web: {image: box, command: sleep 1000, stop_signal: SIGKILL, networks: [default, back, other]}}";
+            let others = "back: {internal: true, x-note: 1, ipam: {config: [{subnet: 192.168.77.0/24}]}}, other: {external: true, name: weave}";
+            format!("{services}\nnetworks: {{{default}{others}}}\n")
+        };
+        let (closed, passed) = ("default: {internal: true}, ", "docker compose up -d");
+
+        for (version, message) in [("2.26", "conflicts with"), ("5", "NOT in force")] {
+            engine.install_other_compose(version)?;
+
+            // With an override file of the user's, `.env` refers to the placement.
+            for (name, start) in [("plain", ""), ("listed", "echo 'services: {}' >compose.override.yaml;")] {
+                write_file(engine, name, "compose.yaml", &project(""))?;
+                in_project(engine, name, &format!("{start} weave-ctl compose setup; {passed}"))?;
+
+                write_file(engine, name, "compose.yaml", &project("default: {internal: false, labels: [a=b]}, "))?;
+                in_project(engine, name, passed)?;
+
+                write_file(engine, name, "compose.yaml", &project(closed))?;
+                let refusal = in_project(engine, name, &format!("! {passed} 2>&1"))?;
+                ensure!(refusal.contains(message), "{version}: {refusal}");
+
+                in_project(engine, name, &format!("docker compose -f compose.yaml down; weave-ctl compose setup; {passed}"))?;
+                let state = engine.sh(&format!("docker network inspect -f '{{{{.Internal}}}}' {name}_default"))?;
+                ensure!(state.trim() == "true");
+                in_project(engine, name, "docker compose down; weave-ctl compose undo")?;
+            }
+        }
+        Ok(())
     });
 }
 

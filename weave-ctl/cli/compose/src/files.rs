@@ -317,6 +317,16 @@ impl ComposeFiles {
         }
     }
 
+    /// Returns the user's files, relative to the project's directory.
+    pub fn relative_sources(&self, selection: &ProjectSelection) -> Option<Vec<PathBuf>> {
+        let root = selection.project_root().ok()?;
+
+        self.sources
+            .iter()
+            .map(|file| relative_to(&root, file))
+            .collect()
+    }
+
     /// Builds the `COMPOSE_FILE` line for the env file. Returns `None` if Compose would ignore the
     /// line, or if a file name contains a character that cannot be written in it.
     fn env_file_line(&self, selection: &ProjectSelection) -> Option<EnvFileLine> {
@@ -324,13 +334,7 @@ impl ComposeFiles {
             return None;
         }
 
-        let root = selection.project_root().ok()?;
-        let relative: Option<Vec<PathBuf>> = self
-            .sources
-            .iter()
-            .map(|file| relative_to(&root, file))
-            .collect();
-        let sources = selection.join(&relative?) + &selection.separator();
+        let sources = selection.join(&self.relative_sources(selection)?) + &selection.separator();
 
         (!sources.contains(['"', '$', '\\', '\n'])).then(|| EnvFileLine {
             path: selection.env_file(),

@@ -3,6 +3,9 @@
 //! To Compose, weave's networks are external, so it would ignore a new subnet or `internal: true`.
 //! This host's Compose file therefore has a *provider*: a service without a container, for which
 //! Compose runs a program.
+//!
+//! Compose has providers since 2.36. Until 5, it also refuses a file that defines a network unlike
+//! a file that it includes. So without providers, this host's file includes the project's networks.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,14 +17,17 @@ use weave_client::output::out;
 use weave_os::file::replace_durably;
 
 use crate::files::ComposeFiles;
+use crate::networks::PlannedNetwork;
 use crate::program::{self, Compose, draft};
 use crate::project::{Project, escape, join};
+use crate::render::{self, RenderedGuard};
 use crate::saved::{self, SavedProject};
 use crate::{Failure, Outcome, ProjectSelection, cannot_change};
 
 const SERVICE: &str = "weave-networks";
 const SCRIPT_NAME: &str = "check-networks";
 const SCRIPT_MODE: u32 = 0o775;
+const COMPARISON_FILES: [&str; 2] = ["networks-before.yaml", "networks-after.yaml"];
 
 /// What a later check needs to know about a setup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -53,14 +59,58 @@ impl NetworkGuard {
         }
     }
 
-    /// Writes the provider's program, and returns its entry for the section `services`. Returns
-    /// `None` if there is nothing to guard, or if this host's Compose cannot run a provider.
+    /// Writes the files that the guard needs.
     pub async fn install(
         &self,
         project: &Project,
+        networks: &[PlannedNetwork],
+        compose: &Compose,
+        files: &ComposeFiles,
+    ) -> Result<RenderedGuard, Failure> {
+        if self.settings.is_empty() {
+            return Ok(RenderedGuard::None);
+        }
+
+        Ok(match Self::install_provider(project, compose).await? {
+            Some(entry) => RenderedGuard::Provider(entry),
+            None => RenderedGuard::Comparison(
+                Self::install_comparison(project, networks, compose, files).await?,
+            ),
+        })
+    }
+
+    /// Returns the section `include`.
+    async fn install_comparison(
+        project: &Project,
+        networks: &[PlannedNetwork],
+        compose: &Compose,
+        files: &ComposeFiles,
+    ) -> Result<String, Failure> {
+        // Only a model in YAML has the keys that start with `x-`.
+        let model = compose.config(&files.sources, &[], &[]).await?;
+        let model: Value = serde_saphyr::from_str(&model.text).map_err(Failure::error)?;
+        let texts = render::comparison_files(project, networks, &model["networks"]);
+
+        let directory = saved::create_directory(&project.name)?;
+        let [before, after] = COMPARISON_FILES.map(|name| directory.join(name));
+        for (path, text) in [&before, &after].into_iter().zip(texts) {
+            saved::write_file(path, &text)?;
+        }
+
+        let sources = files.relative_sources(&compose.selection);
+        let sources = sources.as_ref().unwrap_or(&files.sources);
+        let paths = [&before].into_iter().chain(sources).chain([&after]);
+        let paths: Vec<String> = paths.map(|path| escape(&path.to_string_lossy())).collect();
+        let include = json!([{"project_directory": ".", "env_file": "/dev/null", "path": paths}]);
+        Ok(format!("include: {include}\n"))
+    }
+
+    /// Returns the provider's entry for the section `services`, unless this host's Compose cannot run it.
+    async fn install_provider(
+        project: &Project,
         compose: &Compose,
     ) -> Result<Option<String>, Failure> {
-        if self.settings.is_empty() || project.services.contains_key(SERVICE) {
+        if project.services.contains_key(SERVICE) {
             return Ok(None);
         }
 

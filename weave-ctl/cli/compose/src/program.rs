@@ -21,23 +21,12 @@ pub(crate) const ALL_PROFILES: [&str; 2] = ["--profile", "*"];
 pub(crate) const AS_JSON: [&str; 2] = ["--format", JSON];
 const JSON: &str = "json";
 
-/// Ways to invoke Compose, in order of preference: the program and its subcommand, if any.
-const PROGRAMS: [(&str, Option<&str>); 2] = [("docker", Some("compose")), ("docker-compose", None)];
-
-/// Installed Compose, for one project.
-#[derive(Clone)]
+/// Docker's Compose plugin, for one project.
+#[derive(Clone, Default)]
 pub(crate) struct Compose {
-    program: &'static str,
-    subcommand: Option<&'static str>,
     pub selection: ProjectSelection,
     /// Variables that replace those of this process.
     pub environment: Vec<(String, OsString)>,
-}
-
-impl Default for Compose {
-    fn default() -> Self {
-        Self::plugin(&ProjectSelection::default())
-    }
 }
 
 /// What a successful command has printed.
@@ -47,44 +36,23 @@ pub(crate) struct CommandOutput {
 }
 
 impl Compose {
-    /// Returns Docker's plugin, without the time that it takes to check for it.
-    pub fn plugin(selection: &ProjectSelection) -> Self {
-        let (program, subcommand) = PROGRAMS[0];
-
+    pub fn new(selection: &ProjectSelection) -> Self {
         Self {
-            program,
-            subcommand,
             selection: selection.clone(),
             environment: Vec::new(),
         }
     }
 
-    pub fn is_plugin(&self) -> bool {
-        self.subcommand.is_some()
-    }
-
+    /// Like [`Self::new`], but first checks that Compose is installed.
     pub async fn find(selection: &ProjectSelection) -> Result<Self, Failure> {
-        for (program, subcommand) in PROGRAMS {
-            let compose = Self {
-                program,
-                subcommand,
-                ..Self::plugin(selection)
-            };
+        let compose = Self::new(selection);
 
-            match compose.version().await {
-                Ok(version) if version.starts_with("1.") => {
-                    bail!(
-                        "weave doesn't support Compose {version}. Install Compose 2.24.4 or later."
-                    );
-                }
-                Ok(_) => return Ok(compose),
-                Err(_) => {}
-            }
+        match compose.version().await {
+            Ok(_) => Ok(compose),
+            Err(_) => bail!(
+                "'docker compose' doesn't work on this machine. Install Docker's Compose plugin, 2.24.4 or later."
+            ),
         }
-
-        Err(failure!(
-            "Neither 'docker compose' nor 'docker-compose' works on this machine. Install Docker Compose."
-        ))
     }
 
     pub async fn version(&self) -> Result<String, Failure> {
@@ -96,16 +64,15 @@ impl Compose {
 
     /// Returns the command line that precedes a Compose subcommand, with `-f` for each of `files`.
     pub fn words(&self, files: &[PathBuf]) -> Vec<String> {
-        let mut words = vec![self.program.to_owned()];
-        words.extend(self.subcommand.map(str::to_owned));
+        let mut words = vec!["docker".to_owned(), "compose".to_owned()];
         words.extend(self.selection.options(files));
         words
     }
 
     /// Returns a command that runs Compose without any option.
     pub fn bare_command(&self) -> Command {
-        let mut command = Command::new(self.program);
-        command.args(self.subcommand).envs(self.environment.clone());
+        let mut command = Command::new("docker");
+        command.arg("compose").envs(self.environment.clone());
 
         // weave must still be able to read a project that it has closed to plain Compose.
         if std::env::var_os(REFUSAL_SETTING).is_none() {

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use weave_docker::container::service_link;
 use weave_docker::placement::ROOT_EXPRESSION;
 
@@ -29,6 +29,15 @@ const LOCAL_KEYS: [&str; 7] = [
 /// the service instead of removing its containers. The other keys may only be valid under that
 /// profile.
 const PROFILE_KEYS: [&str; 4] = ["profiles", "depends_on", "links", "container_name"];
+/// Keys that a network may get later, without a failure of [`comparison_files`].
+const NETWORK_KEYS: [&str; 6] = [
+    "driver",
+    "driver_opts",
+    "enable_ipv4",
+    "enable_ipv6",
+    "ipam",
+    "labels",
+];
 
 /// Returns the override file for a project whose main file is called `main`. The text is the same
 /// on every host and for any set of services.
@@ -57,13 +66,23 @@ configs: !override {{}}
     )
 }
 
-/// Returns the host-specific file that Compose loads after the user's files. `guard` is a
-/// further entry of `services`.
+/// Part of the host's file that makes Compose fail if a network has changed.
+#[derive(Default)]
+pub(crate) enum RenderedGuard {
+    #[default]
+    None,
+    /// A further entry of `services`.
+    Provider(String),
+    /// The section `include`.
+    Comparison(String),
+}
+
+/// Returns the host-specific file that Compose loads after the user's files.
 pub(crate) fn host_file(
     project: &Project,
     excluded: &Services,
     networks: &[PlannedNetwork],
-    guard: Option<&str>,
+    guard: &RenderedGuard,
 ) -> String {
     let services = ServicesSection {
         project,
@@ -71,31 +90,88 @@ pub(crate) fn host_file(
         networks,
     };
 
-    services.render(guard) + &networks_section(project, networks)
+    match guard {
+        RenderedGuard::None => services.render("") + &networks_section(project, networks, false),
+        RenderedGuard::Provider(entry) => {
+            services.render(entry) + &networks_section(project, networks, false)
+        }
+        RenderedGuard::Comparison(section) => [
+            section.clone(),
+            services.render(""),
+            networks_section(project, networks, true),
+        ]
+        .concat(),
+    }
+}
+
+/// Returns the files that go before and after the user's, so that all that remains of the project is
+/// [`networks_section`], with the present values of `internal`. `written` is the project's section
+/// `networks` with all its keys.
+pub(crate) fn comparison_files(
+    project: &Project,
+    networks: &[PlannedNetwork],
+    written: &Value,
+) -> [String; 2] {
+    let mut before = "networks:\n".to_owned();
+    let mut after: String = ["services", "volumes", "secrets", "configs"]
+        .map(|section| format!("{section}: !reset null\n"))
+        .concat();
+    after += "networks:\n";
+
+    for key in project.networks.keys() {
+        let Some(network) = networks.iter().find(|network| network.key == *key) else {
+            after += &format!("  {}: !reset null\n", json!(key));
+            continue;
+        };
+
+        before += &format!("  {}: {{internal: false}}\n", json!(key));
+        after += &format!(
+            "  {}:\n    name: {}\n    external: true\n",
+            json!(key),
+            json!(name_of(project, network))
+        );
+        let present = written[key].as_object().into_iter().flatten();
+        let others: BTreeSet<&str> = present
+            .map(|(key, _)| key.as_str())
+            .chain(NETWORK_KEYS)
+            .collect();
+        for other in &others - &["name", "internal", "external"].into() {
+            after += &format!("    {}: !reset null\n", json!(other));
+        }
+    }
+
+    [before, after]
+}
+
+fn name_of(project: &Project, network: &PlannedNetwork) -> String {
+    // Keep the project's name as a variable, so that running it under another name does not join
+    // these networks.
+    if network.name == format!("{}_{}", project.name, network.key) {
+        format!("${{COMPOSE_PROJECT_NAME}}_{}", network.key)
+    } else {
+        network.name.clone()
+    }
 }
 
 /// Declares the networks as external, so that Compose never recreates them. It then leaves them
 /// alone even in a command whose `-f` options omit this file.
-fn networks_section(project: &Project, networks: &[PlannedNetwork]) -> String {
+fn networks_section(project: &Project, networks: &[PlannedNetwork], has_internal: bool) -> String {
     if networks.is_empty() {
         return "networks: {}\n".to_owned();
     }
 
     let mut text = "networks:\n".to_owned();
     for network in networks {
-        // Keep the project's name as a variable, so that running it under another name does not
-        // join these networks.
-        let name = if network.name == format!("{}_{}", project.name, network.key) {
-            format!("${{COMPOSE_PROJECT_NAME}}_{}", network.key)
-        } else {
-            network.name.clone()
-        };
+        let mut definition = json!({"name": name_of(project, network), "external": true});
+        if has_internal {
+            definition["internal"] = project
+                .networks
+                .get(&network.key)
+                .is_some_and(|own| own.internal)
+                .into();
+        }
 
-        text += &format!(
-            "  {}: !override {}\n",
-            json!(network.key),
-            json!({"name": name, "external": true})
-        );
+        text += &format!("  {}: !override {definition}\n", json!(network.key));
     }
 
     text
@@ -114,8 +190,8 @@ impl ServicesSection<'_> {
     ///
     /// Services that run on this host are left unchanged wherever possible. That way, a command
     /// whose `-f` options omit this file does not recreate their containers.
-    fn render(&self, guard: Option<&str>) -> String {
-        let mut text = guard.unwrap_or_default().to_owned();
+    fn render(&self, provider: &str) -> String {
+        let mut text = provider.to_owned();
 
         for (name, service) in &self.project.services {
             let lines = if self.excluded.contains(name) {

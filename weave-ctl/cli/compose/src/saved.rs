@@ -142,7 +142,7 @@ pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, F
     })
 }
 
-fn write_file(path: &Path, text: &str) -> Outcome {
+pub(crate) fn write_file(path: &Path, text: &str) -> Outcome {
     replace_durably(path, text.as_bytes(), FILE_MODE).map_err(cannot_change(path))
 }
 

@@ -189,14 +189,19 @@ impl ProjectInspection {
         let guard = self
             .record
             .guard
-            .install(&self.project, &self.compose)
+            .install(
+                &self.project,
+                &self.networks.planned,
+                &self.compose,
+                &self.files,
+            )
             .await?;
 
         Ok(render::host_file(
             &self.project,
             &self.placement.excluded,
             &self.networks.planned,
-            guard.as_deref(),
+            &guard,
         ))
     }
 

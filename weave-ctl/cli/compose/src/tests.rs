@@ -101,7 +101,12 @@ fn names(text: &str) -> Services {
 fn services_section(project: &Project, excluded: &str) -> String {
     let plan = NetworkPlan::new(project, &names(""), &host()).unwrap();
 
-    render::host_file(project, &names(excluded), &plan.planned, None)
+    render::host_file(
+        project,
+        &names(excluded),
+        &plan.planned,
+        &render::RenderedGuard::None,
+    )
 }
 
 #[test]

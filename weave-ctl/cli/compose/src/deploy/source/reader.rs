@@ -25,21 +25,18 @@ pub(super) struct ProjectReader {
 }
 
 impl ProjectReader {
-    /// Runs `read` with Docker's plugin. Looking for another Compose takes as long as reading a
-    /// project, so that only happens after a failure.
+    /// Runs `read`. Checking that Compose is installed takes as long as reading a project, so that
+    /// only happens after a failure.
     pub async fn with<T>(
         selection: &ProjectSelection,
-        read: impl AsyncFn(Self) -> Result<T, Failure>,
+        read: impl AsyncFnOnce(Self) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let attempt = async |compose| read(Self::new(compose).await?).await;
+        let result = async { read(Self::new(Compose::new(selection)).await?).await }.await;
 
-        match attempt(Compose::plugin(selection)).await {
-            Ok(result) => Ok(result),
-            Err(failure) => match Compose::find(selection).await? {
-                compose if compose.is_plugin() => Err(paths::unmarked(failure)),
-                compose => attempt(compose).await.map_err(paths::unmarked),
-            },
+        if result.is_err() {
+            Compose::find(selection).await?;
         }
+        result.map_err(paths::unmarked)
     }
 
     async fn new(mut compose: Compose) -> Result<Self, Failure> {
