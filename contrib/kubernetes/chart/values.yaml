@@ -7,7 +7,7 @@ imagePullSecrets: []
 env: {}
 
 # Name of a Secret whose key `password` encrypts the traffic between nodes. Without one, a new cluster gets a random
-# password that only keeps strangers out.
+# password.
 passwordSecret: ""
 
 # Whether to install the pod and the role for `kubectl weave`. They are always in kube-system, where the plugin looks.

@@ -218,6 +218,36 @@ impl<'a> Cluster<'a> {
         })
     }
 
+    /// Copies etcd's data.
+    ///
+    /// # Errors
+    /// If etcd does not run, or the copy fails.
+    pub fn back_up_etcd(&self) -> Result<()> {
+        let first = self.lab.host(1)?;
+        let [data, backup] =
+            ["etcd", "etcd-backup"].map(|name| self.directory.join(name).display().to_string());
+
+        signal_program(first, "etcd", libc::SIGSTOP)?;
+        first.exec(&["cp", "--archive", &data, &backup])?.ok()?;
+        signal_program(first, "etcd", libc::SIGCONT)
+    }
+
+    /// Restarts etcd on the copy from [`Cluster::back_up_etcd`], and the API server with it.
+    ///
+    /// # Errors
+    /// If they do not run, or there is no copy.
+    pub fn restore_etcd(&self) -> Result<()> {
+        let first = self.lab.host(1)?;
+        let [data, backup, lost] =
+            ["etcd", "etcd-backup", "etcd-lost"].map(|name| self.directory.join(name));
+
+        signal_program(first, "etcd", libc::SIGSTOP)?;
+        fs::rename(&data, lost)?;
+        fs::rename(backup, data)?;
+        signal_program(first, "kube-apiserver", libc::SIGKILL)?;
+        signal_program(first, "etcd", libc::SIGKILL)
+    }
+
     /// Runs `kubectl` with arguments that are separated by spaces, and returns its output.
     ///
     /// # Errors
@@ -294,19 +324,36 @@ impl<'a> Cluster<'a> {
         Ok(kinds.contains(ADMISSION_POLICY))
     }
 
-    /// Returns a file with weave's manifest, without the objects for which the cluster is too old.
+    /// Returns the path of a manifest with which the nodes use the fast path: if the kernel lacks ESP,
+    /// it turns encryption off.
     ///
     /// # Errors
-    /// If the API server does not answer, or the file cannot be written.
+    /// As [`Cluster::default_manifest`].
     pub fn manifest(&self) -> Result<PathBuf> {
-        if self.has_admission_policies()? {
-            return Ok(contrib("weave.yaml"));
-        }
+        const VARIABLES: &str = "          env:\n";
 
+        let file = self.default_manifest()?;
+        if !self.lab.host(1)?.has_esp()? {
+            let in_clear =
+                format!("{VARIABLES}            - {{name: WEAVE_ENCRYPT, value: '0'}}\n");
+            fs::write(
+                &file,
+                fs::read_to_string(&file)?.replacen(VARIABLES, &in_clear, 1),
+            )?;
+        }
+        Ok(file)
+    }
+
+    /// Returns the path of weave's manifest, without the kinds that this version of Kubernetes lacks.
+    ///
+    /// # Errors
+    /// If the API server doesn't answer, or the file cannot be copied.
+    pub fn default_manifest(&self) -> Result<PathBuf> {
+        let has_policies = self.has_admission_policies()?;
         let text = fs::read_to_string(contrib("weave.yaml"))?;
         let known: Vec<_> = text
             .split("---\n")
-            .filter(|object| !object.contains(ADMISSION_POLICY))
+            .filter(|object| has_policies || !object.contains(ADMISSION_POLICY))
             .collect();
 
         let file = self.directory.join("weave.yaml");
@@ -324,7 +371,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Waits until the DaemonSet is up to date, and all nodes are ready and connected to each other
-    /// by the fast path.
+    /// by the fast path, if the kernel can encrypt it where that is needed.
     ///
     /// # Errors
     /// After [`TIMEOUT`].
@@ -337,10 +384,15 @@ impl<'a> Cluster<'a> {
         }
 
         let hosts = self.lab.hosts();
-        hosts
-            .iter()
-            .flat_map(|host| [(host, "established"), (host, " fastdp ")])
-            .try_for_each(|(host, state)| host.wait_connections(hosts.len() - 1, state))
+        for host in hosts {
+            host.wait_connections(hosts.len() - 1, "established")?;
+
+            let router = host.report()?.router;
+            if !router.encryption || !router.trusted_subnets.is_empty() || host.has_esp()? {
+                host.wait_connections(hosts.len() - 1, " fastdp ")?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the state of the cluster and the ends of its logs, for the output of a failed test.

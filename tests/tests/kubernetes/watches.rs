@@ -1,4 +1,4 @@
-//! Watches of the API server while it is overloaded.
+//! Watches of the API server while it is overloaded, and after a restore.
 
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
@@ -80,6 +80,63 @@ fn nodes_wait_and_resume_their_watches_after_an_error_in_the_stream() {
     });
 }
 
+#[test]
+#[ignore = "needs root, Kubernetes"]
+fn policies_follow_a_restore_of_etcd() {
+    with_cluster("restore", 2, |cluster| {
+        step("a new cluster encrypts", || {
+            cluster.apply_file(&cluster.default_manifest()?)?;
+            cluster.wait_network()?;
+            cluster
+                .lab()
+                .host(1)?
+                .wait_connections(1, "established encrypted")
+        })?;
+
+        let specs = [("client", "h1"), ("before", "h2"), ("after", "h2")];
+        let [client, before, after] =
+            cluster.run_pods(specs.map(|(name, node)| pod_spec(name, node)))?;
+        for pod in [&before, &after] {
+            pod.serve()?;
+            ping(&client, pod)?;
+        }
+
+        let closing = |name: &str| {
+            network_policy(
+                name,
+                json!({"podSelector": {"matchLabels": {"name": name}}}),
+            )
+        };
+        let wait_until_open = |expected: [bool; 2]| {
+            eventually("the policies", || {
+                let open = [&before, &after]
+                    .map(|pod| request_tcp(&client.netns, pod.address(), ATTEMPT).is_ok());
+                ensure!(open == expected, "open: {open:?}");
+                Ok(())
+            })
+        };
+
+        cluster.back_up_etcd()?;
+        step(
+            "a policy that the backup lacks, at a much later version",
+            || {
+                let filler = (0..300).map(|n| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": format!("c{n}")}}));
+                cluster.create(&filler.collect::<Vec<_>>())?;
+                cluster.apply(&[closing("before")])?;
+                wait_until_open([false, true])
+            },
+        )?;
+        step(
+            "after the restore, it is gone, and a new one applies",
+            || {
+                cluster.restore_etcd()?;
+                eventually("the API server", || cluster.apply(&[closing("after")]))?;
+                wait_until_open([true, false])
+            },
+        )
+    });
+}
+
 /// Installs weave, and makes it talk to the [`Front`].
 fn install(cluster: &Cluster) -> Result<()> {
     let server = format!("http://{}:{FRONT_PORT}", cluster.lab().host(1)?.ipv4()?);
@@ -143,8 +200,9 @@ impl Front {
 async fn answer(State(front): State<Front>, request: Request) -> Response {
     let uri = request.uri();
     let is_watch = uri.query().is_some_and(|all| all.contains("watch=true"));
-    let seen = (uri.path().to_owned(), is_watch);
-    front.requests.send_modify(|all| all.push(seen));
+    let is_check = uri.query().is_some_and(|all| all.contains("NotOlderThan"));
+    let seen = (!is_check).then(|| (uri.path().to_owned(), is_watch));
+    front.requests.send_modify(|all| all.extend(seen));
 
     let error = json!({"type": "ERROR", "object": {
         "kind": "Status", "apiVersion": "v1", "status": "Failure", "reason": "TooManyRequests",

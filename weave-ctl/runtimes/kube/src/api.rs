@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail};
 use futures_util::stream::{BoxStream, StreamExt as _};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{GetParams, ListParams, Patch, PatchParams, PostParams};
+use kube::api::{GetParams, ListParams, Patch, PatchParams, PostParams, VersionMatch};
 use kube::core::Request;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -87,6 +87,21 @@ impl KubeApi {
                 token => params = params.continue_token(token),
             }
         }
+    }
+
+    /// Fails with the cause `ResourceVersionTooLarge` if the server hasn't reached a resource version.
+    pub(crate) async fn check_version(
+        &self,
+        path: &str,
+        fields: &str,
+        version: &str,
+    ) -> Result<()> {
+        let params = ListParams::default().fields(fields).limit(1);
+        let params = params.at(version).matching(VersionMatch::NotOlderThan);
+
+        with_timeout(self.0.request(Request::new(path).list(&params)?))
+            .await
+            .map(drop)
     }
 
     /// Returns an object; `None` if it does not exist.

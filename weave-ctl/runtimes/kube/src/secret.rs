@@ -23,8 +23,7 @@ pub const SECRET: &str = "weave-net";
 pub struct ClusterSecret {
     /// Value of the key `password`, which is never empty.
     pub password: Password,
-    /// Whether the key `encrypt` is `true`. That means that the user supplied the password, and
-    /// that it also protects pod traffic.
+    /// Whether the key `encrypt` is `true`, so that the password also protects pod traffic.
     pub encrypts: bool,
 }
 
@@ -70,13 +69,12 @@ impl ClusterSecret {
         object["data"]["encrypt"] = json!(ByteString(self.encrypts.to_string().into_bytes()));
     }
 
-    /// Generates a random 256-bit password, which authenticates peers but doesn't turn on
-    /// encryption of pod traffic.
+    /// Generates a random 256-bit password for a new cluster.
     pub(crate) fn generate() -> Self {
         let digits = weave_mesh::secrets::fresh::<32>().map(|byte| format!("{byte:02x}"));
         Self {
             password: Password::new(digits.concat().into_bytes()),
-            encrypts: false,
+            encrypts: true,
         }
     }
 }

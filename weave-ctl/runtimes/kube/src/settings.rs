@@ -26,7 +26,7 @@ pub struct KubeSettings {
     pub(crate) external_peers: Vec<IpNetwork>,
     /// How the address range is initially divided among the peers (`IPALLOC_INIT`).
     pub(crate) init: Option<String>,
-    /// Whether to encrypt pod traffic even if the user supplied no password (`WEAVE_ENCRYPT`).
+    /// Whether to encrypt pod traffic, whatever the Secret says (`WEAVE_ENCRYPT`).
     pub encrypts: Option<bool>,
     /// Name of the Secret from which `WEAVE_PASSWORD` comes (`WEAVE_PASSWORD_SECRET`).
     pub password_secret: Option<String>,

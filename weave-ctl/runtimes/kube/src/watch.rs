@@ -3,9 +3,11 @@
 //! (<https://kubernetes.io/docs/reference/using-api/api-concepts/#efficient-detection-of-changes>).
 //!
 //! A `ResourceWatch` starts with a complete list, which gives it a position (a resource version),
-//! and then streams changes from there. After an error it waits, and resumes from its position. Only
-//! if the server cannot serve that position does it list again, because lists are what overloads an
-//! API server.
+//! and then streams changes from there. If the server refuses it, it waits, and resumes from its
+//! position, because lists are what overloads an API server.
+//!
+//! After a restore of etcd, the position belongs to another history, and the server accepts it without
+//! a word. So the watch lists again whenever the server was away, which a restore requires.
 
 use std::time::Duration;
 
@@ -32,6 +34,8 @@ const MIN_DELAY: Duration = Duration::from_millis(500);
 const MAX_DELAY: Duration = Duration::from_secs(8);
 /// HTTP status for a resource version that the server has forgotten.
 const GONE: u16 = 410;
+/// HTTP statuses of a load balancer without servers, and of a server that is starting.
+const AWAY: [u16; 2] = [502, 503];
 
 /// Objects to watch.
 #[derive(Debug, Clone, Default)]
@@ -69,6 +73,7 @@ impl KubeApi {
             events: None,
             next_request: Instant::now(),
             has_listed: false,
+            has_heard: false,
             delay: MIN_DELAY,
         };
 
@@ -87,6 +92,8 @@ struct ResourceWatch {
     events: Option<BoxStream<'static, kube::Result<WatchEvent<Value>>>>,
     next_request: Instant,
     has_listed: bool,
+    /// Whether the current request has delivered an event.
+    has_heard: bool,
     /// Delay after the next error. It grows until a watch has worked; a list doesn't count.
     delay: Duration,
 }
@@ -116,12 +123,12 @@ fn details(error: &anyhow::Error) -> Option<&StatusDetails> {
 
 /// Returns whether an error means that a watch cannot resume from its position.
 fn needs_list(error: &anyhow::Error) -> bool {
-    // After the restore of a backup of etcd, the position lies in the server's future.
     let mut causes = details(error).into_iter().flat_map(|all| &all.causes);
     let is_too_new = causes.any(|cause| cause.reason == "ResourceVersionTooLarge");
+    let was_away = status(error).is_none_or(|status| AWAY.contains(&status));
 
     // The kind may have been removed, and its objects with it.
-    is_too_new || matches!(status(error), Some(GONE | NOT_FOUND))
+    is_too_new || was_away || matches!(status(error), Some(GONE | NOT_FOUND))
 }
 
 /// Returns the time for which the server has asked to be left alone.
@@ -170,6 +177,7 @@ impl ResourceWatch {
             None => {
                 sleep_until(self.next_request).await;
                 self.next_request = Instant::now() + MIN_DELAY;
+                self.has_heard = false;
 
                 let params = WatchParams::default()
                     .fields(&self.resource.fields)
@@ -182,9 +190,16 @@ impl ResourceWatch {
 
         let Some(event) = timeout(IDLE_TIMEOUT, events.next()).await.context(silent)? else {
             self.events = None;
+            if !self.has_heard {
+                // Only a list tells a quiet resource from a position in the server's future.
+                self.api
+                    .check_version(path, &self.resource.fields, version)
+                    .await?;
+            }
             return Ok(None);
         };
 
+        self.has_heard = true;
         let event = event?;
         if !matches!(event, WatchEvent::Error(_)) {
             self.delay = MIN_DELAY;
