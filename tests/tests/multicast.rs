@@ -515,3 +515,38 @@ fn a_sandbox_joins_groups_but_no_container_hears_its_igmp_and_mld() {
             Ok(())
         });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_listener_whose_reports_are_lost_does_not_wait_a_minute() {
+    Plan::mesh(1).trusted().test("mclost", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.launch(&[])?;
+        let ends = [host.endpoint("sender")?, host.endpoint("server")?];
+        let [sender, server] = ends.each_ref().map(|end| &end.container);
+
+        // The daemon reads all groups once a minute, which is too late for one of the rounds.
+        let wait_briefly = |group, listener: &UdpSocket| {
+            let start = Instant::now();
+            wait_stream(sender, group, listener)?;
+            ensure!(start.elapsed() < Duration::from_secs(30), "{group} has taken {:?}", start.elapsed());
+            Ok(())
+        };
+
+        // A server restarts.
+        let lose = "table ip lossy { chain out { type filter hook output priority 0; ip protocol igmp drop; }; }";
+        for group in [GROUPS[0], OTHER_GROUP] {
+            wait_stream(sender, group, &join(server, group)?)?;
+            wait_spread(lab, &ends, group, "", "-")?;
+
+            netns::run_in(server.netns(), &["nft", lose])?.ok()?;
+            wait_briefly(group, &join(server, group)?)?;
+            netns::run_in(server.netns(), &["nft", "delete table ip lossy"])?.ok()?;
+        }
+
+        // It becomes a sandbox, whose reports are denied.
+        wait_spread(lab, &ends, OTHER_GROUP, "", "-")?;
+        host.attach(server, &["--label=weave.egress="])?;
+        wait_briefly(OTHER_GROUP, &join(server, OTHER_GROUP)?)
+    });
+}

@@ -6,7 +6,7 @@
 //! deliver multicast only where it is wanted. A container whose groups cannot be tracked receives
 //! all groups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,8 +33,9 @@ const MAX_READINGS: u32 = 200;
 /// Interval at which the groups of all containers are read, to catch changes that send no
 /// membership report.
 const REREAD: Duration = Duration::from_secs(60);
-/// Delay after which a new container's groups are read again, by when its runtime has finished
-/// setting it up. Also the delay after an error.
+/// Delay after which a container's groups are read again if it is new or has left a group. By then,
+/// its runtime has set it up, or its restarted server has joined again, and the report of that may
+/// be lost. Also the delay after an error.
 const SOON: Duration = Duration::from_secs(5);
 /// Shortest pause after reading the groups. Within the two limits, the pause is four times as long
 /// as the reading took, which limits the work that a container can cause.
@@ -51,8 +52,9 @@ struct MulticastPort {
     is_current: bool,
     /// Time at which the groups are read again even without a membership report.
     due: Instant,
-    /// Number of times that the groups were read since `due` last expired.
+    /// Number of times that the groups were read since `counted_until` last expired.
     readings: u32,
+    counted_until: Instant,
     /// Groups that the container has joined; `None` if it receives all groups.
     groups: Option<Groups>,
 }
@@ -73,6 +75,7 @@ impl MulticastPort {
             is_current: false,
             due: Instant::now() + SOON,
             readings: 0,
+            counted_until: ticks::next(REREAD),
             groups: None,
         }
     }
@@ -89,6 +92,11 @@ impl MulticastPort {
         }
 
         self.link.peer_nsid.zip(self.link.peer)
+    }
+
+    /// Returns whether the container has a list of groups, although its reports no longer arrive.
+    fn is_unheard(&self, host: &SharedHost) -> bool {
+        self.groups.is_some() && host.policy.may_be_sandbox(&self.link)
     }
 }
 
@@ -111,6 +119,7 @@ async fn follow_bridge(host: &SharedHost) -> Result<Infallible, NetError> {
     let reports = MulticastReports::open(host.nl.ns(), bridge.index).await?;
     let mut ports = BTreeMap::new();
     let mut containers = NamespaceFinder::default();
+    let mut policy = host.policy.enforced().subscribe();
 
     loop {
         let began = Instant::now();
@@ -131,6 +140,7 @@ async fn follow_bridge(host: &SharedHost) -> Result<Infallible, NetError> {
                 senders = reports.senders() => senders,
                 () = host.links_changed.notified() => break,
                 () = sleep_until(due) => break,
+                Ok(()) = policy.changed() => Some(BTreeSet::new()),
             };
 
             // If messages were lost, any port may have sent one.
@@ -141,7 +151,11 @@ async fn follow_bridge(host: &SharedHost) -> Result<Infallible, NetError> {
                 port.is_current &= !has_sent(port.mac) || port.readings > MAX_READINGS;
             }
 
-            if has_sent(bridge.mac) || ports.values().any(|port| !port.is_current) {
+            if has_sent(bridge.mac)
+                || ports
+                    .values()
+                    .any(|port| !port.is_current || port.is_unheard(host))
+            {
                 break;
             }
             sleep(MIN_PAUSE).await;
@@ -169,20 +183,31 @@ async fn read(
         if port.due <= Instant::now() {
             port.due = ticks::next(REREAD);
             port.is_current = false;
+        }
+        if port.counted_until <= Instant::now() {
+            port.counted_until = ticks::next(REREAD);
             port.readings = 0;
         }
+        port.is_current &= !port.is_unheard(host);
         ports.insert(port.link.index, port);
     }
 
     containers.refresh();
     for port in ports.values_mut().filter(|port| !port.is_current) {
-        port.groups = None;
+        let before = port.groups.take();
         if let Some((nsid, index)) = port.followed_end(host)
             && let Some(ns) = containers.open(&host.nl, nsid).await?
         {
             let groups = listeners::joined_by_container(&ns, index).await;
             port.groups = groups.filter(|groups| groups.len() <= MAX_GROUPS);
         }
+        if before
+            .zip(port.groups.as_ref())
+            .is_some_and(|(before, now)| !before.is_subset(now))
+        {
+            port.due = port.due.min(Instant::now() + SOON);
+        }
+
         port.readings += 1;
         port.is_current = true;
     }
