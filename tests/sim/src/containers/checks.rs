@@ -23,8 +23,16 @@ impl Host {
         for container in &self.containers {
             if let Some(port) = container.port().filter(|port| port.is_up) {
                 ensure!(
-                    port.has_source_check && (port.has_filter || !self.has_rules()),
+                    port.has_source_check
+                        && port.has_isolation
+                        && port.has_bandwidth_limit
+                        && (port.has_filter || !self.has_rules()),
                     "the port of {} is up without its rules",
+                    container.id
+                );
+                ensure!(
+                    !self.must_ports_be_closed(),
+                    "the port of {} is up without a lease",
                     container.id
                 );
             }

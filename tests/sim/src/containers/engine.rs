@@ -190,6 +190,8 @@ pub(super) struct Port {
     pub(super) is_up: bool,
     pub(super) is_unfinished: bool,
     pub(super) has_source_check: bool,
+    pub(super) has_isolation: bool,
+    pub(super) has_bandwidth_limit: bool,
     /// Whether it has the filter of network policy.
     pub(super) has_filter: bool,
     /// Whether the rules in the kernel follow its container's labels.
@@ -213,6 +215,8 @@ impl Port {
             is_up: false,
             is_unfinished: place == PortPlace::WeaveBridge,
             has_source_check: false,
+            has_isolation: false,
+            has_bandwidth_limit: false,
             has_filter: false,
             has_saved_labels: false,
             is_labelled: false,

@@ -59,6 +59,8 @@ enum ScheduledEvent {
     Execute(u64),
     StartDaemon,
     FirstPolicy,
+    /// The host gets its lease back, or loses it.
+    Lease(bool),
 }
 
 /// Probabilities of faults, which differ from seed to seed.
@@ -86,6 +88,7 @@ struct Host {
     /// Time until which the engine's API hangs.
     silent_until: Now,
     has_policy: bool,
+    has_lease: bool,
 
     /// `None` after a crash.
     daemon: Option<Daemon>,
@@ -162,6 +165,7 @@ impl Host {
             is_engine_ready: true,
             silent_until: Now::ZERO,
             has_policy: false,
+            has_lease: true,
             daemon: None,
             daemon_number: 0,
             steps_until_crash: rng.random_bool(0.7).then(|| rng.random_range(0..600)),
@@ -177,6 +181,12 @@ impl Host {
         if host.rng.random_bool(0.6) {
             let delay = host.rng.random_range(Duration::ZERO..STORM / 2);
             host.schedule(delay, ScheduledEvent::FirstPolicy);
+        }
+        if host.rng.random_bool(0.3) {
+            let [start, length] =
+                [(); 2].map(|()| host.rng.random_range(Duration::ZERO..STORM / 2));
+            host.schedule(start, ScheduledEvent::Lease(false));
+            host.schedule(start + length, ScheduledEvent::Lease(true));
         }
 
         host
@@ -259,6 +269,7 @@ impl Host {
                 self.has_policy = true;
                 self.attach_filters();
             }
+            ScheduledEvent::Lease(has_lease) => self.has_lease = has_lease,
             ScheduledEvent::Command
             | ScheduledEvent::Connect(_)
             | ScheduledEvent::Review(_)

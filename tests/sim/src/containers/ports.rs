@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 use weave_ports::{
-    AttemptId, AttemptOutcome, Occupant, PortAction, PortId, PortObservation, PortOwner,
-    PortRequest, RuleStep, StepResult,
+    AttemptId, AttemptOutcome, ClosedPortReason, Occupant, PortAction, PortId, PortObservation,
+    PortOwner, PortRequest, RuleStep, StepResult,
 };
 
 use super::daemon::StepWork;
@@ -26,6 +26,10 @@ pub(super) struct Admissions {
     /// Attempts that bring a container's labels.
     with_labels: BTreeSet<AttemptId>,
     outcomes: BTreeMap<AttemptId, AttemptOutcome>,
+    /// Why all ports must be down, as of the last review.
+    barrier: Option<ClosedPortReason>,
+    /// Attempts that were allowed to open their port, and have yet to do it.
+    opening: BTreeSet<AttemptId>,
 }
 
 /// Change of the kernel that the owner has asked for.
@@ -36,12 +40,12 @@ pub(super) enum PortChange {
     Open,
 }
 
-fn observe(port: &Port) -> PortObservation {
+fn observe(port: &Port, barrier: Option<ClosedPortReason>) -> PortObservation {
     PortObservation {
         is_up: port.is_up,
         has_fault: !port.is_up,
         is_unfinished: port.is_unfinished,
-        barrier: None,
+        barrier,
     }
 }
 
@@ -66,14 +70,32 @@ impl Host {
         })
     }
 
+    /// Returns whether the running daemon knows that the host has no lease.
+    pub(super) fn must_ports_be_closed(&self) -> bool {
+        self.daemon
+            .as_ref()
+            .is_some_and(|daemon| daemon.admissions.barrier.is_some())
+    }
+
     /// Tells the owner the state of all ports, as the reconciler does from its start on.
     pub(super) fn review_ports(&mut self) {
+        // The reconciler opens a port in the same turn in which it is told to.
+        if !self.admissions().opening.is_empty() {
+            return self.schedule(
+                Duration::from_millis(1),
+                ScheduledEvent::Review(self.daemon_number),
+            );
+        }
+
+        let barrier = (!self.has_lease).then_some(ClosedPortReason::NoLease);
+        self.admissions().barrier = barrier;
+
         let ports: BTreeMap<_, _> = self
             .containers
             .iter()
             .filter_map(Container::port)
             .filter(|port| port.is_on_weave())
-            .map(|port| (port.id, observe(port)))
+            .map(|port| (port.id, observe(port, barrier)))
             .collect();
 
         let owner = &mut self.admissions().owner;
@@ -109,10 +131,11 @@ impl Host {
         let step = self.running_step;
 
         let Some(&attempt) = self.admissions().awaited.get(&step) else {
+            let barrier = self.admissions().barrier;
             let port = self.containers[index].port()?;
             let request = PortRequest {
                 port: port.id,
-                observation: observe(port),
+                observation: observe(port, barrier),
                 occupant,
                 may_have_guard: true,
             };
@@ -146,8 +169,15 @@ impl Host {
                 PortAction::LiftGuard(proof) => {
                     (proof.attempt(), proof.port(), PortChange::LiftGuard)
                 }
-                PortAction::Open(proof) => (proof.attempt(), proof.port(), PortChange::Open),
-                PortAction::Close(..) => unreachable!("the model has no barriers"),
+                PortAction::Open(proof) => {
+                    self.admissions().opening.insert(proof.attempt());
+                    (proof.attempt(), proof.port(), PortChange::Open)
+                }
+                PortAction::Close(port, _) => {
+                    let index = self.index_behind(port).unwrap();
+                    self.containers[index].port_mut().unwrap().is_up = false;
+                    continue;
+                }
                 PortAction::End(attempt, outcome) => {
                     self.admissions().outcomes.insert(attempt, outcome);
                     continue;
@@ -176,6 +206,8 @@ impl Host {
 
         match change {
             PortChange::Enforce(RuleStep::Sources) => port.has_source_check = true,
+            PortChange::Enforce(RuleStep::Isolation) => port.has_isolation = true,
+            PortChange::Enforce(RuleStep::Bandwidth) => port.has_bandwidth_limit = true,
             PortChange::Enforce(RuleStep::Policy) => {
                 port.is_labelled |= has_labels;
                 self.attach_filters();
@@ -184,7 +216,7 @@ impl Host {
                 let run = self.containers[index].run.as_mut().unwrap();
                 run.is_other_filtered |= has_rules && run.has_other_interface;
             }
-            PortChange::Enforce(_) => {}
+            PortChange::Enforce(RuleStep::SecondaryPorts | RuleStep::Confinement) => {}
             PortChange::LiftGuard => self.lift_guard(index),
             PortChange::Open => port.is_up = true,
         }
@@ -193,6 +225,7 @@ impl Host {
     }
 
     pub(super) fn on_port_changed(&mut self, attempt: AttemptId, result: StepResult) {
+        self.admissions().opening.remove(&attempt);
         self.admissions().owner.step_finished(attempt, result);
         self.begin_port_actions();
     }
