@@ -106,12 +106,17 @@ pub fn check_dropped<T, E>(
 
 /// Waits until all hosts know the labels of the container with an address.
 pub fn wait_known(lab: &Lab, address: IpAddr) -> Result<()> {
-    lab.hosts().iter().try_for_each(|host| {
-        wait_for("the labels of a container", LIMIT, || {
-            host.weave(&["policy", "show", &address.to_string()])?
-                .ok()
-                .map(|_| Some(()))
-        })
+    lab.hosts()
+        .iter()
+        .try_for_each(|host| wait_known_to(host, address))
+}
+
+/// Like [`wait_known`], for one host.
+pub fn wait_known_to(host: &Host, address: IpAddr) -> Result<()> {
+    wait_for("the labels of a container", LIMIT, || {
+        host.weave(&["policy", "show", &address.to_string()])?
+            .ok()
+            .map(|_| Some(()))
     })
 }
 

@@ -187,20 +187,27 @@ fn an_equal_identity_needs_no_confirmation() {
 }
 
 #[test]
-fn an_absent_host_may_still_enforce_a_policy_that_has_been_replaced() {
-    let mut world = with_stale_host(0, 0);
-    world.crash(SERVER);
-    world.run(120);
+fn an_absent_or_stalled_host_may_still_enforce_a_policy_that_has_been_replaced() {
+    for is_absent in [true, false] {
+        let mut world = with_stale_host(0, 0);
+        if is_absent {
+            world.crash(SERVER);
+            world.run(120);
+        }
 
-    for (document, port) in [
-        ("server-from-other", Some(80)),
-        ("server-from-client", None),
-    ] {
-        world.send_request(0, ClientRequest::Document(document.to_owned(), port));
+        for (document, port) in [
+            ("server-from-other", Some(80)),
+            ("server-from-client", None),
+        ] {
+            world.send_request(0, ClientRequest::Document(document.to_owned(), port));
+        }
+        world.run(if is_absent { 120 } else { 15 });
+        succeed_client(&mut world, "guest");
+        assert!(
+            !may_send(&world, SERVER) && may_send(&world, 2),
+            "{is_absent}"
+        );
     }
-    world.run(15);
-    succeed_client(&mut world, "guest");
-    assert!(!may_send(&world, SERVER) && may_send(&world, 2));
 }
 
 #[test]

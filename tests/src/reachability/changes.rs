@@ -37,7 +37,7 @@ pub(super) enum TargetNaming {
 #[derive(Clone, Debug)]
 pub(super) enum ConfigChange {
     /// Attaches a new container, or a known one again with another label, bandwidth limit and
-    /// `--allow-source`.
+    /// `--allow-source`. A new one that has an address gets that.
     Attach(Container),
     Detach(usize),
     /// Gives a container on a named network a name that the upstream resolvers have too.
@@ -58,6 +58,9 @@ pub(super) enum ConfigChange {
     Restart {
         is_killed: bool,
     },
+    /// Kills the daemon, which stays away until [`Self::Return`].
+    Vanish,
+    Return,
     /// Takes its weave network from a sandbox, without a command of weave. The model doesn't know
     /// what it reaches then, except that it is nothing unlisted, so it has to leave before the next
     /// probes.
@@ -88,6 +91,8 @@ pub(super) trait Stage {
     /// Examines the present configuration. `seed` is for the random choices that the examination
     /// makes.
     fn examine(&mut self, seed: u64) -> Result<()>;
+    /// Examines the traffic between containers while the member's daemon is away.
+    fn examine_absence(&mut self) -> Result<()>;
     /// Examines only what WeaveDNS answers, and to whom.
     fn examine_names(&mut self) -> Result<()>;
 }
@@ -144,6 +149,8 @@ impl Config {
             ConfigChange::Restart { .. }
             | ConfigChange::Disconnect(_)
             | ConfigChange::DeleteTables => {}
+            ConfigChange::Vanish => self.before_absence = Some(Box::new(self.clone())),
+            ConfigChange::Return => self.before_absence = None,
             ConfigChange::Revoke => self.is_revoked = true,
         }
     }
@@ -263,6 +270,7 @@ impl ConfigGenerator {
         }
 
         self.contest_names(stage)?;
+        self.leave_member_behind(stage)?;
         self.take_away(stage)?;
         if stage.config().membership == Membership::Keys {
             stage.change(ADMIN, &ConfigChange::Revoke)?;
@@ -315,6 +323,81 @@ impl ConfigGenerator {
         }
 
         Ok(())
+    }
+
+    /// Changes policies, labels and the holder of an address while the member's daemon is away, and
+    /// restarts the admin's, in any order.
+    fn leave_member_behind(&mut self, stage: &mut impl Stage) -> Result<()> {
+        // The two hosts may disagree about the labels of a member with a scope.
+        if stage.config().scope.is_some() {
+            return Ok(());
+        }
+        // With dice of its own, this changes none of the other draws of a seed.
+        let mut dice = Self::new(!self.seed);
+
+        let [guarded, admitted, other] = APPS;
+        let only_from = |app| {
+            let rule = Rule {
+                action: Action::Accept,
+                peers: Peers::Containers(Some(app)),
+                port: None,
+            };
+            let policy = Policy {
+                tier: Tier::Namespace,
+                subject: Some(guarded),
+                direction: Direction::Ingress,
+                rules: vec![rule],
+            };
+            ConfigChange::ApplyPolicy(MAX_POLICIES as usize, policy)
+        };
+        let [server, leaving, relabelled, mut guest] = [
+            (MEMBER, guarded),
+            (ADMIN, admitted),
+            (ADMIN, admitted),
+            (ADMIN, guarded),
+        ]
+        .map(|(host, app)| Container {
+            app,
+            ..self.container_with_exit(stage.config(), host)
+        });
+
+        stage.change(ADMIN, &only_from(admitted))?;
+        for container in [&server, &leaving, &relabelled] {
+            stage.change(container.host, &ConfigChange::Attach(container.clone()))?;
+        }
+        stage.change(MEMBER, &ConfigChange::Vanish)?;
+        stage.examine_absence()?;
+
+        let known = &stage.config().containers;
+        guest
+            .addresses
+            .clone_from(&known[&leaving.number].addresses);
+        let mut steps = vec![
+            vec![only_from(other)],
+            vec![
+                ConfigChange::Detach(leaving.number),
+                ConfigChange::Attach(guest.clone()),
+            ],
+            vec![ConfigChange::Attach(Container {
+                app: other,
+                ..known[&relabelled.number].clone()
+            })],
+            vec![ConfigChange::Restart {
+                is_killed: dice.random.chance(50),
+            }],
+        ];
+        while let Some(index) = dice.pick(0..steps.len()) {
+            for change in steps.swap_remove(index) {
+                stage.change(ADMIN, &change)?;
+            }
+            stage.examine_absence()?;
+        }
+
+        stage.change(MEMBER, &ConfigChange::Return)?;
+        for container in [&server, &relabelled, &guest] {
+            stage.change(container.host, &ConfigChange::Detach(container.number))?;
+        }
+        stage.change(ADMIN, &ConfigChange::DeletePolicy(MAX_POLICIES as usize))
     }
 
     /// Starts two sandboxes on the member. Takes away one of them, the other's network and the

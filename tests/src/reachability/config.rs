@@ -297,6 +297,8 @@ pub(super) struct Config {
     pub scope: Option<usize>,
     /// Whether the admin has revoked the member.
     pub is_revoked: bool,
+    /// While the member's daemon is away: the configuration that it has left in its kernel.
+    pub before_absence: Option<Box<Config>>,
     pub hosts: [Host; 2],
     pub containers: BTreeMap<usize, Container>,
     /// Number of the container that has [`OUTSIDE_NAME`] as a further name.

@@ -96,6 +96,10 @@ impl Stage for DryRun {
         Ok(())
     }
 
+    fn examine_absence(&mut self) -> Result<()> {
+        Ok(())
+    }
+
     fn examine_names(&mut self) -> Result<()> {
         Ok(())
     }

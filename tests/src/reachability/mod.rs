@@ -33,6 +33,9 @@
 //! two more sandboxes, and loses one of them, the other's network, its nftables tables and its
 //! daemon.
 //!
+//! Before that, the member's daemon is away for a while, and the admin changes a policy, a label and
+//! the holder of an address. Nothing may pass that neither the old nor the new rules allow.
+//!
 //! Every party is hostile. Docker's containers come from an image whose labels ask for more rights,
 //! a stranger on another bridge asks WeaveDNS under its neighbours' addresses, and in each lab the
 //! member claims another project's name and an outside name.
@@ -61,13 +64,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 
 use self::changes::{ConfigChange, ConfigGenerator, Stage};
-use self::config::{Config, Node};
+use self::config::{Config, Container, Node};
 pub use self::coverage::{Feature, coverage};
 use self::model::ExpectedOutcome;
 use self::probes::{Probe, ProbeKind};
 use self::site::Site;
 use self::wire::{AttemptOutcome, ClientPorts, Ticket, Wire};
 use crate::lab::{Lab, Plan, Underlay};
+use crate::random::Random;
 
 /// Number of configurations that follow one another in one lab.
 pub const PER_LAB: usize = 6;
@@ -76,6 +80,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which forbidden probes are still awaited after the allowed ones that were sent behind
 /// them have arrived.
 const GRACE: Duration = Duration::from_millis(100);
+/// The same while a daemon is away. It covers a repeated ARP request.
+const ABSENCE_GRACE: Duration = Duration::from_millis(1200);
 /// Number of lines after which a list of differences is cut off.
 const MAX_LINES: usize = 60;
 
@@ -181,7 +187,9 @@ impl Stage for LabTrial<'_> {
         if change.is_loss() {
             self.site.watch.wait_attempts()?;
         }
-        if matches!(change, ConfigChange::Restart { .. }) {
+        if matches!(change, ConfigChange::Restart { .. } | ConfigChange::Return)
+            && self.site.config.before_absence.is_none()
+        {
             sandboxes::confirm(&self.site)?;
         }
         self.site.watch.check()
@@ -191,6 +199,49 @@ impl Stage for LabTrial<'_> {
         self.site.commands.push("    # probes".to_owned());
         self.compare(ConfigGenerator::new(seed))?;
         self.summary.configurations += 1;
+        self.site.watch.check()
+    }
+
+    fn examine_absence(&mut self) -> Result<()> {
+        self.site
+            .commands
+            .push("    # probes between containers".to_owned());
+        let config = self.site.config.clone();
+        let before = config
+            .before_absence
+            .as_ref()
+            .context("no daemon is away")?;
+
+        let mut probes = probes::all(&config, &mut Random::new(0));
+        probes.retain(|probe| {
+            let is_ordinary = matches!(probe.kind, ProbeKind::Tcp | ProbeKind::Udp);
+            let target = config.container_at(*probe.to.ip());
+            let crosses = |sender: &Container| {
+                target.is_some_and(|target| {
+                    target.host != sender.host && target.addresses.contains(probe.to.ip())
+                })
+            };
+            is_ordinary
+                && config.container_at(probe.source).is_some_and(|sender| {
+                    sender.addresses.contains(&probe.source) && crosses(sender)
+                })
+        });
+        probes.retain(|probe| config.blocks_during_absence(probe, before));
+
+        // No allowed probe can mark the end of the wait, as a quarantine may block them all.
+        self.wire = None;
+        let mut wire = Wire::open(&self.site)?;
+        let tickets = wire.send(&self.site, &mut self.ports, &probes)?;
+        wire.run(ABSENCE_GRACE);
+        let leaks = leaks(&wire, probes.iter().zip(tickets), "");
+        ensure!(
+            leaks.is_empty(),
+            "{}",
+            listing("forbidden probes have arrived", &leaks)
+        );
+
+        self.wire = Some(wire);
+        self.summary.forbidden += probes.len();
         self.site.watch.check()
     }
 

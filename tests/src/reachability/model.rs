@@ -99,6 +99,38 @@ impl Config {
         self.follow(probe)
     }
 
+    /// Returns whether a probe between two containers must be blocked while the member's daemon is
+    /// away. Each end applies the policies and labels that its host knows, but always to the present
+    /// holder of an address.
+    pub fn blocks_during_absence(&self, probe: &Probe, before: &Self) -> bool {
+        let Some(target) = self.container_at(*probe.to.ip()) else {
+            return false;
+        };
+
+        [
+            (self.host_of(probe.from), Direction::Egress),
+            (target.host, Direction::Ingress),
+        ]
+        .into_iter()
+        .any(|(host, direction)| {
+            let mut known = self.clone();
+            if host != ADMIN {
+                known.policies.clone_from(&before.policies);
+                for (number, container) in &mut known.containers {
+                    container.app = before
+                        .containers
+                        .get(number)
+                        .map_or(container.app, |old| old.app);
+                }
+            }
+
+            known
+                .policies
+                .retain(|_, policy| policy.direction == direction);
+            known.expect(probe) == Blocked
+        })
+    }
+
     /// Returns whether a node is a container whose labels the admin does not accept.
     fn is_disputed(&self, node: Node) -> bool {
         match node {

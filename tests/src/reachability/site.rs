@@ -407,6 +407,14 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
+    /// Waits until the admin knows the labels of all containers. Docker doesn't wait for that.
+    fn wait_confirmed(&self) -> Result<()> {
+        for container in self.config.containers.values() {
+            crate::policy::wait_known_to(self.host(ADMIN), container.addresses[0].into())?;
+        }
+        Ok(())
+    }
+
     /// Makes a change in the lab and in the configuration, or checks that it is refused.
     pub fn change(&mut self, host: usize, change: &ConfigChange) -> Result<()> {
         let script = self.prepare(host, change)?;
@@ -415,7 +423,12 @@ impl<'a> Site<'a> {
             return self.read_bridge(host);
         }
 
-        self.run(Node::Host(host), &script)?;
+        // A command says that an absent host lacks its change.
+        let tolerance = match (&self.config.before_absence, change) {
+            (Some(_), ConfigChange::ApplyPolicy(..)) => " || [ $? = 2 ]",
+            _ => "",
+        };
+        self.run(Node::Host(host), &(script + tolerance))?;
         self.config.apply(host, change);
 
         match change {
@@ -425,7 +438,11 @@ impl<'a> Site<'a> {
                 self.watch.add(container, netns)?;
             }
             ConfigChange::Detach(number) => netns::destroy(self.netns(Node::Container(*number)))?,
-            ConfigChange::Restart { .. } => self.wait_connected()?,
+            ConfigChange::Restart { .. } | ConfigChange::Return
+                if self.config.before_absence.is_none() =>
+            {
+                self.wait_connected()?
+            }
             _ => {}
         }
 
@@ -566,6 +583,15 @@ impl<'a> Site<'a> {
                     self.host(MEMBER).name()
                 )
             }
+            ConfigChange::Vanish => {
+                self.wait_confirmed()?;
+                self.host(host).kill_daemon()?;
+                ": SIGKILL".to_owned()
+            }
+            ConfigChange::Return => {
+                self.is_in_flux = true;
+                "weave-ctl launch --resume".to_owned()
+            }
             ConfigChange::Restart { is_killed: false } => {
                 "weave-ctl stop; weave-ctl launch --resume".to_owned()
             }
@@ -627,6 +653,15 @@ impl<'a> Site<'a> {
         Ok(match container.method {
             AttachMethod::Command if has_engine => {
                 format!("docker {}; weave-ctl attach {nets} {node}", run(network))
+            }
+            AttachMethod::Command
+                if !self.config.containers.contains_key(&container.number)
+                    && !container.addresses.is_empty() =>
+            {
+                format!(
+                    "weave-ctl attach {}/24 --namespace {namespace} {labels} netns:{netns}",
+                    container.addresses[0]
+                )
             }
             AttachMethod::Command => format!(
                 "weave-ctl attach {nets} --namespace {namespace} {labels} --rate {rate} netns:{netns}"

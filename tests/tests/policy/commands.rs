@@ -191,6 +191,12 @@ fn a_directory_publishes_and_withdraws_its_documents() {
             second.launch(&[&first.address().to_string()])?;
             wait_text("web.yaml on h1", || list(second))?;
 
+            // Without a namespace, it misses a container that its author probably means.
+            let elsewhere = second.container("elsewhere")?;
+            second.attach(&elsewhere, &["--namespace=shop", "--label=app=server"])?;
+            crate::sources::wait_doctor(first, &["web.yaml: allow-web has no namespace", "shop"])?;
+            second.detach(&elsewhere, &[])?;
+
             // An invalid edit is reported, and the last valid version stays in force. The file is
             // not truncated first, because the daemon would take an empty file for a valid edit.
             std::fs::File::options()

@@ -3,11 +3,12 @@
 
 use std::io::{ErrorKind, Read};
 use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
-use weave_tests::lab::{Host, Options, Plan};
+use weave_tests::lab::{Host, Options, Plan, netns};
 use weave_tests::policy::{self, App, apply, network_policy, only_between};
 use weave_tests::process::{LIMIT, signal, wait_for};
 
@@ -362,5 +363,92 @@ fn a_reused_address_is_in_quarantine_until_a_stalled_host_has_caught_up() {
         let heir = heir?;
         heir.container.wait_ping(bystander.ip)?;
         heir.cannot_connect(&closed)
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_host_without_its_daemon_admits_nobody_after_a_reboot_or_from_a_new_host() {
+    Plan::members(3).trusted().test("pol-absent", |lab| {
+        let (admin, first, absent, newcomer) =
+            (lab.admin()?, lab.host(1)?, lab.host(2)?, lab.host(3)?);
+        for host in [first, absent] {
+            host.launch(&[])?;
+        }
+        first.wait_connection_to(absent, &["established", "fastdp"])?;
+
+        let server = App::attach(absent, "server")?;
+        apply(admin, &only_between("client", "server", 80))?;
+        let clients = [
+            App::attach(first, "client1")?,
+            App::attach(first, "client2")?,
+        ];
+        let listener = server.listen(80)?;
+        absent.kill_daemon()?;
+        for client in &clients {
+            client.connect(&listener)?;
+        }
+
+        let changed = policy::run_with_file(
+            admin,
+            &["apply"],
+            &policy::list(&only_between("other", "server", 80)),
+        )?;
+        changed.fails_with(2)?;
+        let check_heir = |host: &Host, client: &App| {
+            let container = host.container("heir")?;
+            host.attach(
+                &container,
+                &["--label=app=stranger", &format!("{}/12", client.ip)],
+            )?;
+
+            let target = listener.local_addr()?;
+            let heir = App {
+                container,
+                ip: client.ip,
+            };
+            let connection =
+                heir.inside(|| Ok(TcpStream::connect_timeout(&target, Duration::from_secs(3))))?;
+            ensure!(
+                connection.is_err(),
+                "the heir on {} has connected",
+                host.name()
+            );
+            Ok(())
+        };
+
+        // The clients' host loses all that isn't on its disk.
+        first.kill_daemon()?;
+        for client in &clients {
+            netns::destroy(client.container.netns())?;
+        }
+        std::fs::remove_dir_all(first.bpf_dir())?;
+        first.sh("ip link delete weave")?;
+        first.launch(&[])?;
+        first.detach(&clients[0].container, &[])?;
+        check_heir(first, &clients[0])?;
+
+        // Another machine takes its place, with its IP address and its containers' addresses.
+        let address = first.ipv4()?;
+        first.kill_daemon()?;
+        lab.link(first, false)?;
+        admin.weave(&["revoke", &first.name()])?.fails_with(2)?;
+        admin.weave(&["rmpeer", "--force", &first.name()])?.ok()?;
+        newcomer.sh(&format!(
+            "ip address flush dev eth0 scope global; ip address add {address}/24 dev eth0"
+        ))?;
+        for host in [admin, absent] {
+            host.sh("ip neighbour flush dev eth0")?;
+        }
+        newcomer.launch(&[])?;
+        newcomer.wait_connection_to(admin, &["established"])?;
+        let grant = [
+            "grant",
+            &newcomer.name(),
+            "--address",
+            &clients[1].ip.to_string(),
+        ];
+        admin.weave(&grant)?.fails_with(2)?;
+        check_heir(newcomer, &clients[1])
     });
 }

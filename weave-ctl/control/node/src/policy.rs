@@ -221,6 +221,8 @@ pub(crate) struct Policy {
     history: OwnerHistory,
     /// Last snapshot that was checked for stopped containers to add to `history`.
     earlier: Arc<World>,
+    /// Time until which a present host may still enforce a document that has been replaced.
+    replaced_until: Now,
     /// Changes that are not queued for the disk yet. While no policy exists they wait for the next
     /// tick, so that saving them does not slow down the attaching of containers.
     unsaved: Updates,
@@ -277,6 +279,7 @@ impl Policy {
         Ok(Self {
             history: OwnerHistory::restore(saved)?,
             earlier: reuse::saved_owners(&cluster, &records),
+            replaced_until: Now::ZERO,
             own,
             is_kubernetes: config.is_kubernetes,
             channel: PolicyChannel::new(records),

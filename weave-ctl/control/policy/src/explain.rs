@@ -26,7 +26,6 @@ use crate::rules::{Decision, PlacedRule, RuleSet};
 use crate::selector::SelectorMatch;
 use crate::workload::{Port, Workload};
 use crate::world::{RemoteEnd, World};
-use crate::yaml::WrittenDocument;
 use crate::{PolicyError, sandbox};
 
 impl From<&DocumentId> for DocumentName {
@@ -184,10 +183,9 @@ pub fn find_document<'a>(
 ///
 /// # Errors
 /// If it selects no container there, but would elsewhere.
-pub fn check_namespace(world: &World, written: &WrittenDocument) -> Result<(), PolicyError> {
-    let document = &written.document;
-    let is_implied = document.id.kind == DocumentKind::NetworkPolicy && !written.names_namespace;
-    let Some(policy) = document.policy.as_ref().filter(|_| is_implied) else {
+pub fn check_namespace(world: &World, document: &Document) -> Result<(), PolicyError> {
+    let has_namespace = document.id.kind == DocumentKind::NetworkPolicy;
+    let Some(policy) = document.policy.as_ref().filter(|_| has_namespace) else {
         return Ok(());
     };
 

@@ -48,6 +48,8 @@ pub struct PolicyDirectory {
     /// directory cannot be listed.
     pub files: Option<BTreeMap<String, Option<Vec<Document>>>>,
     pub problems: Vec<String>,
+    /// Documents without a namespace, each with its file's path.
+    pub without_namespace: Vec<(String, Document)>,
     /// Error message if the directory does not exist. It is kept apart from `problems`, because
     /// many hosts never have a policy directory.
     pub missing: Option<String>,

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use weave_ipam::operations::EXPOSE;
 use weave_mesh::records::OriginStanding;
@@ -20,6 +21,10 @@ use weave_types::address::{Address, IpNetwork};
 use weave_types::name::PeerName;
 
 use super::{Policy, PolicyContext};
+
+/// Time for which a host that has stopped listening may still count as present: the timeout of a
+/// connection, and time for the news to spread.
+const UNNOTICED_STALL: Duration = Duration::from_secs(90);
 
 /// Hosts that each container in quarantine cannot reach, by the interface index of its port.
 pub(super) type Quarantined = BTreeMap<u32, BTreeSet<PeerName>>;
@@ -106,6 +111,15 @@ impl Policy {
     /// Brings the history up to date with a snapshot, and asks for the confirmations that new
     /// containers need.
     pub(super) fn follow_owners(&mut self, context: &PolicyContext<'_>, world: &World) {
+        let mut earlier = self.earlier.documents.iter();
+        let is_kept = |old: &Arc<Document>| {
+            let at = world.documents.binary_search_by(|new| new.id.cmp(&old.id));
+            at.is_ok_and(|at| Arc::ptr_eq(&world.documents[at], old))
+        };
+        if self.last.revision == 0 || !earlier.all(is_kept) {
+            self.replaced_until = context.time.now + UNNOTICED_STALL;
+        }
+
         for (address, former) in world.vacated_since(&self.earlier) {
             self.history.remember(context.time.unix_ms, address, former);
             // Also remember the current labels of a relabelled local container, because it may exit
@@ -165,7 +179,7 @@ impl Policy {
         let mut concerned = if former_owners.is_empty() {
             BTreeSet::new()
         } else {
-            self.absent_enforcers(context, world)
+            self.doubtful_enforcers(context, world)
         };
 
         for identity in former_owners {
@@ -200,23 +214,27 @@ impl Policy {
         }
     }
 
-    /// Returns the absent hosts that have a policy to enforce. Their rules may be those of any earlier
-    /// policy, and so may admit any former owner of an address.
-    fn absent_enforcers(&self, context: &PolicyContext<'_>, world: &World) -> BTreeSet<PeerName> {
+    /// Returns the hosts that have a policy to enforce, and may have missed the end of another. Their
+    /// rules may admit any former owner of an address.
+    fn doubtful_enforcers(&self, context: &PolicyContext<'_>, world: &World) -> BTreeSet<PeerName> {
         if world.enforced_on(None).is_none() {
             return BTreeSet::new();
         }
 
         let standing = self.members.standing(context);
-        let is_absent = |host: PeerName| standing(host) == OriginStanding::Absent;
+        let is_doubtful = |host: PeerName| match standing(host) {
+            OriginStanding::Stranger => false,
+            OriginStanding::Absent => true,
+            _ => context.time.now < self.replaced_until,
+        };
         let records = &self.channel.records;
 
         let mut hosts: BTreeSet<_> = records
             .forwarders()
-            .filter(|host| is_absent(*host))
+            .filter(|host| is_doubtful(*host))
             .collect();
         for (host, endpoint) in records.remote_endpoints() {
-            if is_absent(host) && !hosts.contains(&host) {
+            if is_doubtful(host) && !hosts.contains(&host) {
                 let holder = self.cluster.owner(endpoint);
                 let workload = holder.as_ref().map(|holder| &*holder.workload);
                 hosts.extend(world.enforced_on(workload).map(|_| host));

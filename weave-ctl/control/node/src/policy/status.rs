@@ -68,6 +68,16 @@ impl Policy {
             ));
         }
 
+        // A file can't be refused for this, as its containers may start at any time.
+        for (path, document) in self
+            .directory
+            .iter()
+            .flat_map(|directory| &directory.without_namespace)
+        {
+            let error = weave_policy::explain::check_namespace(&self.last.world, document).err();
+            problems.extend(error.map(|error| format!("{path}: {error}")));
+        }
+
         if let count @ 1.. = self.members.dropped_documents() {
             problems.push(format!("{count} documents of unreachable hosts were dropped for lack of room; delete those that are forged"));
         }

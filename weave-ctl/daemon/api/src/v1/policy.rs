@@ -32,7 +32,11 @@ pub(super) async fn apply(
 
     let mut documents = Vec::new();
     for written in files.into_values() {
-        block_in_place(|| explain::check_namespace(&before, &written)).map_err(rejected)?;
+        if !written.names_namespace {
+            block_in_place(|| explain::check_namespace(&before, &written.document))
+                .map_err(rejected)?;
+        }
+
         documents.push(if request.audit {
             written.document.into_audit_mode()
         } else {

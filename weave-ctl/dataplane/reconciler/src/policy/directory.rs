@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use encoding_rs_io::DecodeReaderBytes;
 use tokio::task::spawn_blocking;
 use weave_config::POLICY_DIR;
 use weave_node::NodeInput;
@@ -119,6 +120,7 @@ fn read(dir: &Path, listing: &Listing) -> PolicyDirectory {
     let mut files = BTreeMap::new();
     let mut owners = BTreeMap::new();
     let mut problems = Vec::new();
+    let mut without_namespace = Vec::new();
     let mut missing = None;
     match listing.as_ref().err().cloned() {
         Some((io::ErrorKind::NotFound, why)) => missing = Some(why),
@@ -131,13 +133,21 @@ fn read(dir: &Path, listing: &Listing) -> PolicyDirectory {
             .ok_or(io::Error::other("it is not a file"))
             .and_then(|_| check_trusted(path.as_ref()))
             .and_then(|()| {
-                io::read_to_string(std::fs::File::open(&path)?.take(yaml::MAX_FILE as u64 + 1))
+                let file = DecodeReaderBytes::new(std::fs::File::open(&path)?);
+                io::read_to_string(file.take(yaml::MAX_FILE as u64 + 1))
             });
 
         let documents = text
             .map_err(|error| format!("cannot read {path}: {error}"))
             .and_then(|text| {
-                let documents = yaml::parse(&path, &text)?;
+                let mut documents = Vec::new();
+                for written in yaml::parse_as_written(&path, &text)? {
+                    if !written.names_namespace {
+                        without_namespace.push((path.clone(), written.document.clone()));
+                    }
+                    documents.push(written.document);
+                }
+
                 let duplicate = documents
                     .iter()
                     .find_map(|document| owners.get_key_value(&document.id));
@@ -161,6 +171,7 @@ fn read(dir: &Path, listing: &Listing) -> PolicyDirectory {
     PolicyDirectory {
         files: listing.is_ok().then_some(files),
         problems,
+        without_namespace,
         missing,
     }
 }
