@@ -493,6 +493,26 @@ fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
     });
 }
 
+#[test]
+#[ignore = "needs root, ESP"]
+fn packets_that_the_replay_window_drops_are_reported() {
+    Plan::mesh(2).test("esp-replay", |lab: &Lab| {
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        let _pings = launch(lab)?;
+        let counter = r#"weave_ipsec_drops_total{reason="XfrmInStateSeqError"} "#;
+        ensure!(second.page("/metrics")?.contains(&format!("{counter}0\n")));
+
+        first.sh(&format!(
+            "nft 'table ip twice {{ chain out {{ type filter hook postrouting priority 0; meta l4proto esp dup to {}; }}; }}'",
+            second.ipv4()?
+        ))?;
+
+        crate::sources::wait_doctor(second, &["IPsec keeps dropping", "replay window"])?;
+        ensure!(!second.page("/metrics")?.contains(&format!("{counter}0\n")));
+        Ok(())
+    });
+}
+
 /// Makes a host's firewall drop all that arrives, except for `open`, answers to its TCP
 /// connections, and ICMPv6.
 fn admit_only(host: &Host, open: &str) -> Result<()> {

@@ -70,7 +70,7 @@ pub(super) async fn collect(env: &Env) -> Observations {
         restarting: no_daemon && presence::is_restart_pending(&env.paths.run_dir),
         last_error: weave_daemon::last_error::read(&env.paths.run_dir),
         is_set_up: weave_client::advice::is_set_up(&env.paths),
-        kernel: kernel(),
+        kernel: weave_os::kernel_version(),
         no_bpffs: (!in_bpffs(&env.paths.bpf_dir)).then(|| env.paths.bpf_dir.display().to_string()),
         is_unprivileged: unprivileged::is_container(),
         no_tun: !Path::new("/dev/net/tun").exists(),
@@ -324,11 +324,6 @@ fn open_files(pid: i32) -> Option<(u64, u64)> {
         return None;
     };
     Some((process.fd_count().ok()? as u64, limit))
-}
-
-fn kernel() -> Option<(u32, u32)> {
-    let version = procfs::KernelVersion::current().ok()?;
-    Some((version.major.into(), version.minor.into()))
 }
 
 /// The directory, or its nearest parent that exists.

@@ -115,6 +115,7 @@ fn ring_states_have_their_texts() {
 fn fast_path_section_shows_program_and_drops() {
     let report = Report {
         fast_datapath: Some(FastDatapath {
+            ipsec_counters: Default::default(),
             is_disabled: false,
             refusals: Vec::new(),
             interfaces: "netkit".to_owned(),

@@ -8,11 +8,12 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use nix::time::ClockId;
-use weave_api_types::fastdp::{OpenVswitch, RefusedSource};
+use weave_api_types::fastdp::{IPSEC, OpenVswitch, RefusedSource};
 use weave_api_types::{FastDatapath, ProgramStatus, Report, Traffic, UnallowedAddress, Underlay};
 use weave_common::{NextHop, ip_addr};
 use weave_host_net::bridge::TAP;
 use weave_host_net::ovs_devices::DATAPATH;
+use weave_host_net::xfrm;
 use weave_netlink::mac_text;
 use weave_node::{NodeReport, ReportDetail, ReportedPath};
 use weave_overlay::fastdp::datapath::Datapath;
@@ -116,6 +117,7 @@ pub(crate) fn complete(
         fast.next_hops = next_hops(backend, &underlays, &peers, failures);
         fast.underlay = underlays.into_values().collect();
         fast.counters = counters.remove(FASTDP).unwrap_or_default();
+        fast.ipsec_counters = counters.remove(IPSEC).unwrap_or_default();
         fast.open_vswitch = overlays.open_vswitch().map(open_vswitch);
     }
 
@@ -245,7 +247,14 @@ pub(crate) fn counters(
         .map(|engine| engine.counters().values())
         .map(|counts| (SLEEVE, names.zip(counts).map(named_count).collect()));
 
-    fast.into_iter().chain(slow).collect()
+    let ipsec = overlays.backend().map(|_| {
+        let counts = failures.note(xfrm::error_counters()).into_iter();
+        let named =
+            counts.map(|(name, count)| (format!("{}{name}", FastDatapath::DROP_PREFIX), count));
+        (IPSEC, named.collect())
+    });
+
+    fast.into_iter().chain(slow).chain(ipsec).collect()
 }
 
 fn named_count((name, count): (&str, u64)) -> (String, u64) {

@@ -27,6 +27,7 @@ use netlink_sys::Socket;
 use weave_common::DECRYPTED_MARK;
 use weave_netlink::link::ignore_errno;
 use weave_netlink::{NetError, Netns, raw_netlink};
+use weave_os::file::IfFound as _;
 use weave_types::address::IpNetwork;
 
 pub use entries::{Direction, EspPolicy, EspState, PolicyScope};
@@ -40,6 +41,22 @@ const ALGORITHM: &[u8] = b"rfc4106(gcm(aes))";
 const REPLAY_WINDOW: u32 = 4096;
 const ESP: u8 = libc::IPPROTO_ESP as u8;
 const UDP: u8 = libc::IPPROTO_UDP as u8;
+
+/// Returns the kernel's counters of packets that IPsec has dropped, by names such as
+/// `XfrmInStateSeqError`. They include those of other programs. A kernel may have none.
+///
+/// # Errors
+/// If they cannot be read.
+pub fn error_counters() -> io::Result<Vec<(String, u64)>> {
+    let table = std::fs::read_to_string("/proc/thread-self/net/xfrm_stat").if_found()?;
+
+    Ok(table
+        .iter()
+        .flat_map(|table| table.lines())
+        .filter_map(|line| line.split_once(char::is_whitespace))
+        .filter_map(|(name, count)| Some((name.to_owned(), count.trim().parse().ok()?)))
+        .collect())
+}
 
 /// Policy of another program that encrypts or blocks packets from or to this host.
 #[derive(Clone, Debug)]

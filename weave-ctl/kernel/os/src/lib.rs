@@ -15,3 +15,11 @@ pub mod stream;
 pub mod trusted_path;
 pub mod unix_socket;
 pub mod unprivileged;
+
+/// Returns the major and minor version of the running kernel.
+#[must_use]
+pub fn kernel_version() -> Option<(u32, u32)> {
+    let version = procfs::KernelVersion::current().ok()?;
+
+    Some((version.major.into(), version.minor.into()))
+}

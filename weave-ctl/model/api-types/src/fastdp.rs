@@ -44,6 +44,13 @@ pub struct FastDatapath {
     /// Number of packets by verdict. Names that start with `drop_` count dropped
     /// packets.
     pub counters: BTreeMap<String, u64>,
+    /// Number of packets that the kernel's IPsec has dropped, by `drop_` and the kernel's name for the reason.
+    #[serde(
+        rename = "IPsecCounters",
+        default,
+        skip_serializing_if = "BTreeMap::is_empty"
+    )]
+    pub ipsec_counters: BTreeMap<String, u64>,
     /// For each container, the most recent source address that it used without permission.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refusals: Vec<RefusedSource>,
@@ -69,7 +76,7 @@ pub struct RefusedSource {
 
 impl FastDatapath {
     /// Prefix of the counters of dropped packets.
-    pub(crate) const DROP_PREFIX: &'static str = "drop_";
+    pub const DROP_PREFIX: &'static str = "drop_";
 
     /// Returns whether the host has a fast path.
     #[must_use]
@@ -82,6 +89,9 @@ impl FastDatapath {
         drops(&self.counters)
     }
 }
+
+/// Stands for the kernel's IPsec where drops are listed by overlay.
+pub const IPSEC: &str = "IPsec";
 
 /// Returns the counters of dropped packets, without their prefix and without zeros.
 pub fn drops(counters: &BTreeMap<String, u64>) -> impl Iterator<Item = (&str, u64)> {

@@ -11,6 +11,9 @@ use super::{Finding, FindingCode, Fix, HostFacts, list, seconds};
 
 /// Oldest supported kernel for the fast path.
 const OLDEST_KERNEL: (u32, u32) = (5, 10);
+/// Oldest kernel with nftables tables that end with their owner (commit 6001a930ce03), by which WeaveDNS
+/// gets the queries of Docker's containers.
+const OLDEST_KERNEL_FOR_DNS: (u32, u32) = (5, 12);
 /// Free disk space below which a warning is reported, in bytes.
 const LOW_DISK: u64 = 64 << 20;
 /// Free disk space below which the disk counts as full, in bytes.
@@ -29,6 +32,12 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
     }
 
     kernel(report, facts, &mut found);
+    found.extend(report.and_then(|report| missing_container_dns(report, facts.kernel)).map(|what| {
+        Finding::warning(FindingCode::OldKernel, what)
+            .why("WeaveDNS answers inside containers only since Linux 5.12")
+            .run("update the kernel")
+            .run("or create containers with 'docker run $(weave dns-args)', or with 'dns:' in their Compose file")
+    }));
     bridge(report, facts, &mut found);
     found.extend(port_rules(&facts.port_rules));
     found.extend(facts.blocking_chains.iter().map(firewall_drops));
@@ -212,6 +221,16 @@ fn firewall_drops(blocking: &BlockingChain) -> Finding {
     }
     found
         .run("add the rule to the firewall's configuration file as well (often /etc/nftables.conf)")
+}
+
+/// Says so if the kernel with this version keeps WeaveDNS from answering in Docker's containers.
+#[must_use]
+pub fn missing_container_dns(report: &Report, kernel: Option<(u32, u32)>) -> Option<String> {
+    let (major, minor) = kernel.filter(|kernel| *kernel < OLDEST_KERNEL_FOR_DNS)?;
+
+    (report.dns.is_some() && report.plugin.is_some()).then(|| {
+        format!("on Linux {major}.{minor}, containers on Docker's networks don't resolve the names of other hosts' containers")
+    })
 }
 
 /// Checks that the kernel has what the daemon needs. This is skipped while a daemon is running,

@@ -39,6 +39,7 @@ use std::collections::BTreeMap;
 pub use code::FindingCode;
 pub use facts::HostFacts;
 pub use finding::{Finding, Fix, Severity, link_causes, subjects_overlap};
+pub use host::missing_container_dns;
 use names::PeerNicknames;
 use weave_api_types::hosts::Role;
 use weave_api_types::{RemotePeerStatus, Report};

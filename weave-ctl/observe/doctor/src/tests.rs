@@ -1085,3 +1085,30 @@ fn a_disconnected_container_is_not_told_to_restart() {
     assert!(app.run[1].contains("weave compose setup"), "{app:#?}");
     assert_eq!(other.run, ["docker restart other"]);
 }
+
+#[test]
+fn a_kernel_without_dns_in_containers_is_named_before_any_container_starts() {
+    let with_docker = [
+        (
+            "/DNS",
+            serde_json::to_value(weave_api_types::Dns::default()).unwrap(),
+        ),
+        (
+            "/Plugin",
+            serde_json::to_value(weave_api_types::Plugin::default()).unwrap(),
+        ),
+    ];
+    let on = |kernel| HostFacts {
+        kernel: Some(kernel),
+        ..host()
+    };
+
+    only(
+        &with(&with_docker, &on((5, 11))),
+        "old-kernel",
+        Severity::Warning,
+        &["don't resolve"],
+    );
+    assert!(with(&with_docker, &on((5, 12))).is_empty());
+    assert!(with(&[("/Plugin", Value::Null)], &on((5, 10))).is_empty());
+}

@@ -1,5 +1,6 @@
 //! Checks of traffic that does not arrive, or arrives where it should not.
 
+use weave_api_types::fastdp::IPSEC;
 use weave_api_types::service::ServiceStatus;
 use weave_api_types::{Notice, RisingDrops, UnallowedAddress};
 use weave_common::Counters;
@@ -12,7 +13,12 @@ use super::{CheckInput, Finding, FindingCode, list, seconds};
 pub(super) fn check(view: &CheckInput<'_>) -> Vec<Finding> {
     let report = view.report;
     let services = report.services.iter().flat_map(failing_service);
-    let drops = report.rising_drops.iter().filter_map(dropped);
+    // Without encryption, IPsec can only belong to another program.
+    let drops = report
+        .rising_drops
+        .iter()
+        .filter(|drops| drops.overlay != IPSEC || report.router.encryption)
+        .filter_map(dropped);
     let recent = report
         .unallowed
         .iter()
@@ -101,6 +107,10 @@ fn dropped(drops: &RisingDrops) -> Option<Finding> {
     let reason = &drops.reason;
     let packets = drops.packets;
 
+    if overlay == IPSEC {
+        return Some(dropped_by_ipsec(drops));
+    }
+
     let meaning = Counters::NAMES
         .iter()
         .zip(Counters::DESCRIPTIONS)
@@ -141,6 +151,37 @@ fn dropped(drops: &RisingDrops) -> Option<Finding> {
     let finding = Finding::warning(FindingCode::DropsRising, what)
         .why("the traffic does not arrive, and its sender gets no error");
     Some(finding.run(step).run("weave options set --log-level=debug, after which 'weave logs' shows the packets that the fast path drops"))
+}
+
+fn dropped_by_ipsec(
+    RisingDrops {
+        reason, packets, ..
+    }: &RisingDrops,
+) -> Finding {
+    let (meaning, step) = match reason.as_str() {
+        "XfrmInStateSeqError" => (
+            "they are duplicates, or too late for the replay window",
+            "find what duplicates or reorders packets between the hosts, such as a bond in round-robin mode",
+        ),
+        "XfrmInStateProtoError" => (
+            "they are damaged or forged",
+            "find what changes packets between the hosts, such as a network card's offloads",
+        ),
+        "XfrmInNoStates" | "XfrmOutNoStates" => (
+            "this host has no key for them",
+            "weave status connections, to see whether a peer is missing",
+        ),
+        _ => (
+            "see the kernel's documentation of xfrm_proc",
+            "ip -s xfrm state, to see whether weave or another program is affected",
+        ),
+    };
+    let what =
+        format!("IPsec keeps dropping packets, {packets} in the last minute ({reason}): {meaning}");
+
+    Finding::warning(FindingCode::DropsRising, what)
+        .why("the traffic does not arrive, and its sender gets no error")
+        .run(step)
 }
 
 fn noticed(notice: &Notice) -> Finding {

@@ -375,7 +375,7 @@ fn run_in_background(
         if is_new_service {
             plugin::wait_for_docker_network(&options).await;
         }
-        warn_no_fast_path(&options, &client).await;
+        warn_of_missing_features(&options, &client).await;
         warn_blocking_chains(&options).await;
 
         if args.is_quiet {
@@ -613,15 +613,22 @@ async fn wait_until_ready(
     }
 }
 
-/// Prints a note if this host cannot use BPF, since traffic is then slower or less protected than
-/// expected.
-async fn warn_no_fast_path(options: &LaunchOptions, client: &DaemonClient) {
-    if options.config.no_fastdp || options.config.http_addr.is_empty() {
+/// Says what this host's kernel cannot do. Without BPF, traffic is slower or less protected than expected.
+async fn warn_of_missing_features(options: &LaunchOptions, client: &DaemonClient) {
+    if options.config.http_addr.is_empty() {
         return;
     }
+    let Ok(report) = client.report().await else {
+        return;
+    };
 
-    let report = client.report().await;
-    if let Some(fastdp) = report.ok().and_then(|report| report.fast_datapath)
+    if let Some(what) = weave_doctor::missing_container_dns(&report, weave_os::kernel_version()) {
+        note(&format!(
+            "WARNING: {what}. Update the kernel, or see 'weave doctor'."
+        ));
+    }
+
+    if let Some(fastdp) = report.fast_datapath.filter(|_| !options.config.no_fastdp)
         && !fastdp.program.loaded
     {
         let why = fastdp.program.version;

@@ -332,6 +332,13 @@ fn fast_datapath(page: &mut MetricsPage, fastdp: &FastDatapath) {
         counters,
     );
 
+    if !fastdp.ipsec_counters.is_empty() {
+        let help = "Number of packets that the kernel's IPsec has dropped.";
+        let drops = fastdp.ipsec_counters.iter();
+        let drops = drops.map(|(name, n)| (name.trim_start_matches(FastDatapath::DROP_PREFIX), *n));
+        page.labelled("weave_ipsec_drops_total", help, COUNTER, "reason", drops);
+    }
+
     if let Some(ovs) = &fastdp.open_vswitch {
         page.gauge("weave_flows", "Number of FastDP flows.", ovs.flows);
         let help = "Number of packets that Open vSwitch has looked up.";

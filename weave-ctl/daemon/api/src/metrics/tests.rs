@@ -180,6 +180,7 @@ fn full() -> Report {
     report.fast_datapath = Some(FastDatapath {
         open_vswitch: Some(weave_api_types::fastdp::OpenVswitch::default()),
         counters: counters(&weave_common::Counters::NAMES),
+        ipsec_counters: counters(&["drop_XfrmInError"]),
         maps: vec![MapFill {
             name: "MACS".to_owned(),
             entries: 3,
