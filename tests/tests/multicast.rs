@@ -10,6 +10,7 @@ use anyhow::{Context, Result, ensure};
 use weave_tests::endpoints::{Endpoint, attach_all, wait_all_pings};
 use weave_tests::lab::{Container, Host, Lab, Options, Plan, netns};
 use weave_tests::packets::{self, FrameSender};
+use weave_tests::policy;
 use weave_tests::process::{LIMIT, wait_for, wait_for_without_backoff};
 
 /// Groups of both families. The first has the MAC address of the link-local group 224.0.0.1.
@@ -533,7 +534,8 @@ fn a_listener_whose_reports_are_lost_does_not_wait_a_minute() {
             Ok(())
         };
 
-        // A server restarts.
+        // A server restarts. Its kernel sends each report once, so that none is still to come.
+        netns::run_in(server.netns(), &["sysctl", "net.ipv4.igmp_qrv=1"])?.ok()?;
         let lose = "table ip lossy { chain out { type filter hook output priority 0; ip protocol igmp drop; }; }";
         for group in [GROUPS[0], OTHER_GROUP] {
             wait_stream(sender, group, &join(server, group)?)?;
@@ -544,9 +546,12 @@ fn a_listener_whose_reports_are_lost_does_not_wait_a_minute() {
             netns::run_in(server.netns(), &["nft", "delete table ip lossy"])?.ok()?;
         }
 
-        // It becomes a sandbox, whose reports are denied.
+        // It becomes a sandbox, whose reports are denied. It has had rules, so its port stays as it is.
+        host.attach(server, &["--label=app=server"])?;
+        policy::apply(host, &[policy::network_policy("open", "server", serde_json::json!({"ingress": [{}]}))])?;
+        wait_stream(sender, OTHER_GROUP, &join(server, OTHER_GROUP)?)?;
         wait_spread(lab, &ends, OTHER_GROUP, "", "-")?;
-        host.attach(server, &["--label=weave.egress="])?;
+        host.attach(server, &["--label=app=server", "--label=weave.egress="])?;
         wait_briefly(OTHER_GROUP, &join(server, OTHER_GROUP)?)
     });
 }

@@ -350,37 +350,39 @@ impl ConfigGenerator {
             };
             ConfigChange::ApplyPolicy(MAX_POLICIES as usize, policy)
         };
-        let [server, leaving, relabelled, mut guest] = [
-            (MEMBER, guarded),
-            (ADMIN, admitted),
-            (ADMIN, admitted),
-            (ADMIN, guarded),
-        ]
-        .map(|(host, app)| Container {
+        let mut new = |host, app| Container {
             app,
             ..self.container_with_exit(stage.config(), host)
-        });
+        };
+        let server = new(MEMBER, guarded);
+        let clients = [(); 3].map(|()| new(ADMIN, admitted));
+        let guests = [(); 2].map(|()| new(ADMIN, guarded));
 
         stage.change(ADMIN, &only_from(admitted))?;
-        for container in [&server, &leaving, &relabelled] {
+        for container in clients.iter().chain([&server]) {
             stage.change(container.host, &ConfigChange::Attach(container.clone()))?;
         }
         stage.change(MEMBER, &ConfigChange::Vanish)?;
         stage.examine_absence()?;
 
-        let known = &stage.config().containers;
-        guest
-            .addresses
-            .clone_from(&known[&leaving.number].addresses);
-        let mut steps = vec![
-            vec![only_from(other)],
+        let [first, second, relabelled] =
+            clients.map(|client| stage.config().containers[&client.number].clone());
+        let succession = |client: &Container, guest: &Container| {
+            let heir = Container {
+                addresses: client.addresses.clone(),
+                ..guest.clone()
+            };
             vec![
-                ConfigChange::Detach(leaving.number),
-                ConfigChange::Attach(guest.clone()),
-            ],
+                ConfigChange::Detach(client.number),
+                ConfigChange::Attach(heir),
+            ]
+        };
+        let mut steps = vec![
+            succession(&first, &guests[0]),
+            [vec![only_from(other)], succession(&second, &guests[1])].concat(),
             vec![ConfigChange::Attach(Container {
                 app: other,
-                ..known[&relabelled.number].clone()
+                ..relabelled.clone()
             })],
             vec![ConfigChange::Restart {
                 is_killed: dice.random.chance(50),
@@ -394,7 +396,7 @@ impl ConfigGenerator {
         }
 
         stage.change(MEMBER, &ConfigChange::Return)?;
-        for container in [&server, &relabelled, &guest] {
+        for container in guests.iter().chain([&server, &relabelled]) {
             stage.change(container.host, &ConfigChange::Detach(container.number))?;
         }
         stage.change(ADMIN, &ConfigChange::DeletePolicy(MAX_POLICIES as usize))
