@@ -5,7 +5,7 @@
 //! netkit device     --transmit-> weave_netkit      frames of containers to other hosts, before any queue
 //! container's port  --ingress--> weave_port        frames of containers: to known unicast addresses, else to the bridge
 //! container's port  --ingress--> weave_pod_out     network policy, for frames that weave_port has not checked
-//! container's port  --egress---> weave_to_port     counts aggregates, drops frames of other networks and unwanted multicast
+//! container's port  --egress---> weave_to_port     steers a shared address, counts aggregates, drops frames of other networks and unwanted multicast
 //! container's port  --egress---> weave_pod_in      network policy, for frames from the bridge and from this host
 //! secondary port    --ingress--> weave_count_out   counts aggregates; weave_pod_out follows while policies exist
 //! secondary port    --egress---> weave_count_in    the same, before weave_pod_in
@@ -39,6 +39,7 @@ mod flood;
 mod flow_cache;
 mod gateway;
 mod guard;
+mod handover;
 mod heartbeat;
 mod host_nat;
 mod learn;
@@ -123,6 +124,9 @@ fn leave(ctx: &TcContext, exit: policy::Exit) -> i32 {
 /// Egress of a container's port.
 #[classifier]
 fn weave_to_port(ctx: TcContext) -> i32 {
+    if let Some(verdict) = maps::config().and_then(|config| handover::steer(&ctx, config)) {
+        return verdict;
+    }
     if !networks::may_receive(&ctx, packet::ifindex(&ctx)) {
         return packet::DROP;
     }

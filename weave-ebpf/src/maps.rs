@@ -12,7 +12,7 @@ use weave_common::networks::{
     Gateway, MAX_GATEWAYS, MAX_MEMBERS, MAX_SUBNETS, NetworkId, NetworkMemberKey,
 };
 use weave_common::{
-    AddressOwnerEntry, Config, Counters, EVENT_RING_SIZE, FloodHops, Heartbeat, Ipv6, MAX_PEERS,
+    AddressOwnerEntry, Config, Counters, EVENT_RING_SIZE, FloodHops, Handover, Heartbeat, Ipv6, MAX_PEERS,
     MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, PortSources, RefusedFrame,
     VxlanSender,
 };
@@ -76,8 +76,12 @@ pub static SUBSTITUTES: HashMap<u32, Pair, { MAX_SOURCES as usize }, ON_DEMAND> 
 pub static REFUSED: HashMap<u32, RefusedFrame, { MAX_SOURCES as usize }, ON_DEMAND> =
     HashMap::new();
 
-/// Interface indices of the ports with a bandwidth limit; the values are 1. Read only when an
-/// address is learnt.
+/// Addresses that two containers share. Read only with [`Config::HANDS_OVER`].
+#[btf_map]
+pub static HANDOVERS: HashMap<Ipv6, Handover, { MAX_SOURCES as usize }, ON_DEMAND> = HashMap::new();
+
+/// Interface indices of the ports that the fast path must not bypass; the values are 1. Read only
+/// when an address is learnt.
 #[btf_map]
 pub static LIMITED: HashMap<u32, u32, { MAX_SOURCES as usize }> = HashMap::new();
 

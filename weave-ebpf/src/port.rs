@@ -11,7 +11,7 @@ use crate::packet::{DROP, NEXT, OK, eth, ifindex, is_group, redirect, redirect_p
 use crate::shortcut::Cleared;
 use crate::transmit::{Origin, pass_to_bridge, send_to_peer};
 use crate::{
-    allowed, answer, gateway, host_nat, learn, networks, policy, resolve, spoof, substitute,
+    allowed, answer, gateway, handover, host_nat, learn, networks, policy, resolve, spoof, substitute,
 };
 
 /// Handles a frame that a container sends, and returns its verdict. `cleared` lists the ports that
@@ -35,6 +35,10 @@ pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
     let port = ifindex(ctx);
     if cleared.sender != port && !networks::admits(ctx, 0, port) {
         return networks::refuse(ctx, config, &eth);
+    }
+
+    if !handover::conceal(ctx, config) {
+        return DROP;
     }
 
     // Without a VXLAN device, leave the frame to the bridge, which forwards it to Open vSwitch or

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use weave_release::container::{self, ContainerState, WritableMount};
+use weave_release::step::Addresses;
 use weave_release::tree::ContentHash;
 
 use crate::config::{Config, DATA_TARGET, Flaw, NETWORK, Restart, Storage, TARGET_PORT};
@@ -58,6 +59,8 @@ pub struct Container {
     pub life: Life,
     pub is_unlisted: bool,
     pub is_attached: bool,
+    /// The addresses that clients may have looked up.
+    pub addresses: Addresses,
 }
 
 impl Container {
@@ -164,7 +167,7 @@ impl Container {
             is_unlisted: self.is_unlisted,
             has_lost_files: trees.any(|(_, tree)| !server.trees.contains_key(tree)),
             networks: BTreeSet::from_iter(self.is_attached.then(|| NETWORK.to_owned())),
-            addresses: BTreeSet::new(),
+            addresses: self.addresses.clone(),
             host_ports: Vec::from_iter(self.config.port.map(|port| port..=port)),
             mounts: Vec::from_iter(mount),
         }

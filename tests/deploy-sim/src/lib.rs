@@ -22,6 +22,7 @@ pub mod script;
 pub mod server;
 pub mod simulation;
 mod sources;
+mod traffic;
 pub mod world;
 
 pub use generate::run;

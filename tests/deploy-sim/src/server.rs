@@ -11,11 +11,13 @@ use weave_release::image::Image;
 use weave_release::ledger::{Ledger, ReleaseNumber};
 use weave_release::manifest::Manifest;
 use weave_release::share::Share;
+use weave_release::step::Addresses;
 use weave_release::tree::{ContentHash, Tree};
 
 use crate::config::NEIGHBOURS_VOLUME;
 use crate::container::{Container, Place};
 use crate::registry::Artifact;
+use crate::traffic::KeptHold;
 
 /// Volume of an earlier project that had the same name, and so the same label.
 pub const NAMESAKES_VOLUME: &str = "shop_archive";
@@ -90,6 +92,10 @@ pub struct Server {
     pub network: Option<Network>,
     /// The services that the daemon lets start.
     pub allowed: Services,
+    /// The holds of the running command, by service.
+    pub holds: BTreeMap<String, KeptHold>,
+    /// The addresses of removed containers, each set with its service.
+    pub vacant: Vec<(String, Addresses)>,
 
     pub directories: Directories,
     /// Mounted directories that exist in the project's directory.

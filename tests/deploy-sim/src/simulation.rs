@@ -145,6 +145,9 @@ impl Simulation {
         self.trace.add(|| format!("  -> {outcome:?}"));
         self.count(invocation, &outcome);
         self.oracle.end(&self.world, &self.project, &outcome);
+        for server in &mut self.world.servers {
+            server.holds.clear();
+        }
         self.watch();
         outcome
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use weave_release::container::ContainerState;
+use weave_release::step::Addresses;
 use weave_release::tree::ContentHash;
 
 use crate::config::{Config, Restart, Storage, volume_name};
@@ -122,6 +123,7 @@ impl World {
             life: Life::Created,
             is_unlisted: false,
             is_attached: true,
+            addresses: Addresses::new(),
         }
     }
 
@@ -142,7 +144,10 @@ impl World {
             return Err(Obstacle::Port(holder.service.clone()));
         }
 
-        let container = &mut server.containers[position];
+        if server.network != Some(Network::Bridge) {
+            self.give_address(index, position);
+        }
+        let container = &mut self.servers[index].containers[position];
         container.life = Life::StartedAt(now);
         self.effects
             .push((index, Effect::Started(Box::new(container.clone()))));

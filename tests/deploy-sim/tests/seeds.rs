@@ -51,6 +51,7 @@ const EXPECTED: &[(&str, &str)] = &[
         "step",
         "Supply WriteFiles Fence Drain StartBeside RemoveNetworks RemoveVolumes Forget",
     ),
+    ("step", "Hold HandOver Inherit Unlist Pause"),
 ];
 
 fn chosen_seeds() -> Option<RangeInclusive<u64>> {

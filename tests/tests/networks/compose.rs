@@ -347,11 +347,12 @@ fn a_cached_address_keeps_working_or_its_client_is_named() {
         }
 
         let show_address =
-            "docker inspect -f '{{.NetworkSettings.Networks.shop_default.IPAddress}}' shop-app-1";
+            "docker exec shop-proxy-1 busybox nslookup -type=a app. | grep -o '10[.][.0-9]*$'";
+        wait_output(&engines[0], show_address, &["10."])?;
+        let cached = engines[0].sh(show_address)?;
 
         // In the second round, the container already has a former address.
         for _ in 0..2 {
-            let cached = engines[1].sh(show_address)?;
             let ping = format!("docker exec shop-proxy-1 ping -c1 -w1 {}", cached.trim());
 
             // Docker starts both containers at once, and doesn't say which of them asks for an
@@ -372,8 +373,8 @@ fn a_cached_address_keeps_working_or_its_client_is_named() {
         let script = "docker exec shop-app-1 busybox ip -4 -o address show eth0 | wc -l";
         ensure!(second.sh(script)?.trim() == "1");
 
-        // A move can't keep the address.
-        let cached = second.sh(show_address)?;
+        // Without a deployment, a move can't keep the address.
+        ensure!(first.sh(show_address)? == cached);
         expect(
             first,
             "weave-ctl compose setup proxy app; docker compose up -d",

@@ -15,6 +15,7 @@ mod recovery;
 mod releases;
 mod simulated;
 mod stability;
+mod updates;
 
 use weave_tests::deploy::Workstation;
 use weave_tests::lab::Plan;

@@ -69,7 +69,7 @@ fn is_reply(ctx: &TcContext, scratch: &mut Scratch) -> bool {
         scratch.port.netns_id,
         &mut scratch.tuple,
     ) {
-        Socket::Connected if is_tcp => true,
+        Socket::Connected | Socket::Lingering if is_tcp => true,
         Socket::Connecting if is_allowed => true,
         // A connected UDP socket without a table entry means that the flow predates the port's
         // rules, or was evicted. Accept it, unless the table shows that the other end started the
@@ -97,7 +97,7 @@ fn quotes_known_flow(ctx: &TcContext, scratch: &mut Scratch) -> bool {
                 || table::has(scratch, Subject::Related, Egress)
                 || matches!(
                     socket::find(ctx, quoted, scratch.port.netns_id, &mut scratch.tuple),
-                    Socket::Connected | Socket::Connecting
+                    Socket::Connected | Socket::Connecting | Socket::Lingering
                 )
         }
     }

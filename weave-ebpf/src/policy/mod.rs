@@ -6,10 +6,10 @@
 mod cache;
 mod flows;
 mod maps;
-mod parse;
+pub mod parse;
 mod report;
 mod rules;
-mod socket;
+pub mod socket;
 mod table;
 mod translated;
 

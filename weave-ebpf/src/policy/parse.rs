@@ -90,6 +90,24 @@ impl Header {
 }
 
 impl Packet {
+    /// Returns a packet for [`frame`] to fill in.
+    #[inline(always)]
+    pub fn new(direction: Direction) -> Self {
+        Self {
+            flow: bytemuck::Zeroable::zeroed(),
+            header: Header([0; _]),
+            at: 0,
+            end: 0,
+            id: 0,
+            direction,
+            kind: PacketKind::Unreadable,
+            is_ipv6: false,
+            has_more_fragments: false,
+            has_fin: false,
+            is_quoted: false,
+        }
+    }
+
     /// Returns the destination address.
     #[inline(always)]
     pub fn destination(&self) -> Ipv6 {

@@ -1,6 +1,6 @@
 //! Lookup of a flow's socket in the container's own network namespace.
 
-use aya_ebpf::bindings::{BPF_TCP_CLOSE, BPF_TCP_LISTEN, BPF_TCP_SYN_SENT, bpf_sock};
+use aya_ebpf::bindings::{BPF_TCP_CLOSE, BPF_TCP_LISTEN, BPF_TCP_SYN_SENT, BPF_TCP_TIME_WAIT, bpf_sock};
 use aya_ebpf::helpers::generated::{bpf_sk_lookup_udp, bpf_sk_release, bpf_skc_lookup_tcp};
 use aya_ebpf::programs::TcContext;
 use weave_common::policy::{TCP, UDP};
@@ -22,6 +22,8 @@ pub enum Socket {
     /// process can create one for any address.
     Connecting,
     Connected,
+    /// What remains of a TCP connection that the program has closed.
+    Lingering,
 }
 
 /// Finds the socket of a packet's flow. `tuple` is a scratch buffer.
@@ -75,6 +77,7 @@ unsafe fn tcp(socket: *mut bpf_sock) -> Socket {
     match unsafe { take_state(socket) } {
         None => Socket::Missing,
         Some(BPF_TCP_LISTEN) => Socket::Listening,
+        Some(BPF_TCP_TIME_WAIT) => Socket::Lingering,
         Some(BPF_TCP_SYN_SENT | BPF_TCP_CLOSE) => Socket::Connecting,
         Some(_) => Socket::Connected,
     }

@@ -94,7 +94,19 @@ impl Session<'_> {
     }
 
     fn remove(&mut self, index: usize, id: &str) {
-        self.server(index).containers.retain(|own| own.id != id);
+        self.server(index).remove(|own| own.id == id);
+    }
+
+    /// Compose names a successor after its number, so the agent renames a container that has that name.
+    fn free_usual_name(&mut self, index: usize, old: &Container) {
+        let usual = |own: &Container| format!("{NAME}-{}-{}", own.service, own.number);
+        let server = self.server(index);
+
+        if (server.containers.iter()).any(|other| other.id != old.id && other.name == usual(old)) {
+            for own in (server.containers.iter_mut()).filter(|own| own.service == old.service) {
+                own.name = usual(own);
+            }
+        }
     }
 
     fn recreate(&mut self, index: usize, old: &Container) -> Result<(), Trouble> {
@@ -162,6 +174,7 @@ impl Session<'_> {
                 self.remove(index, &surplus.id);
             }
             for old in containers.iter().take(replicas).filter(|_| recreates) {
+                self.free_usual_name(index, old);
                 self.recreate(index, old)?;
             }
             for _ in containers.len()..replicas {
@@ -174,6 +187,10 @@ impl Session<'_> {
             self.pass(index)?;
             self.start_all(index, name)?;
         }
+        for (name, kept) in &mut self.server(index).holds {
+            kept.is_started |= services.contains(name);
+        }
+
         self.pass(index)?;
         self.list(index, services)
     }
@@ -204,12 +221,28 @@ impl Session<'_> {
             }
 
             let revision = share.revision(name);
-            for mut container in self.containers(index, name) {
-                if container.revision == revision {
-                    let (number, suffix) = (container.number, &service.name_suffix);
-                    container.name = format!("{NAME}-{name}-{number}{suffix}");
-                    container.is_unlisted = false;
-                    self.put(index, container)?;
+            let world = &self.simulation.world;
+            let server = &world.servers[index];
+            let seen = server
+                .containers_of(name)
+                .map(|own| own.describe(server, world.now));
+            let seen = Vec::from_iter(seen);
+            let (own, others): (Vec<_>, Vec<_>) =
+                seen.iter().partition(|own| own.revision == revision);
+
+            for (own, name) in service.container_names(NAME, own, &others) {
+                let containers = &self.server(index).containers;
+                let position = containers.iter().position(|other| other.id == own.id);
+                let position = position.ok_or(Trouble::NoContainer)?;
+
+                let container = Container {
+                    is_unlisted: false,
+                    name,
+                    ..containers[position].clone()
+                };
+                self.put(index, container)?;
+                if own.state.is_running() {
+                    self.simulation.world.give_address(index, position);
                 }
             }
         }

@@ -41,6 +41,8 @@ pub enum Trouble {
     PortTaken,
     VolumeInUse,
     NoContainer,
+    /// Another server still has an address.
+    AddressTaken,
     /// A container whose program has a flaw is not ready.
     Broken,
     NotReady(String),
@@ -211,6 +213,10 @@ fn outline(step: &Step) -> String {
         Step::CreateNetworks { allowed, .. } => format!("CreateNetworks({allowed:?})"),
         Step::Finish { networks, .. } => format!("Finish({:?})", networks.placed),
         Step::Await(expectations) => format!("Await({:?})", expectations.keys()),
+        Step::Hold(holds) => {
+            let modes = holds.iter().map(|(name, hold)| (name, hold.mode));
+            format!("Hold({:?})", Vec::from_iter(modes))
+        }
         Step::WriteFiles(changes) => format!(
             "WriteFiles({:?}, deleting {:?})",
             changes.writes.keys(),

@@ -16,6 +16,7 @@ use crate::container::Place;
 use crate::project::NAME;
 use crate::registry::Artifact;
 use crate::server::{File, Network, Server};
+use crate::traffic::KeptHold;
 use crate::world::Effect;
 
 impl Session<'_> {
@@ -43,7 +44,9 @@ impl Session<'_> {
                 for container in &mut server.containers {
                     container.stop(world.now);
                     container.is_attached = false;
+                    container.addresses.clear();
                 }
+                server.vacant.clear();
             }
             Step::CreateNetworks { networks, allowed } => {
                 let is_fenced = networks.is_fenced;
@@ -63,7 +66,7 @@ impl Session<'_> {
             Step::StartBeside { service, total } => self.start_beside(index, service, *total)?,
             Step::Await(expectations) => self.await_ready(index, expectations)?,
             Step::List(services) => self.list(index, services)?,
-            Step::Drain(ids) => {
+            Step::Unlist(ids) => {
                 for container in &mut server.containers {
                     if ids.contains(&container.id) {
                         container.is_unlisted = true;
@@ -71,7 +74,21 @@ impl Session<'_> {
                     }
                 }
             }
-            Step::Remove(ids) => server.containers.retain(|own| !ids.contains(&own.id)),
+            Step::Remove(ids) => server.remove(|own| ids.contains(&own.id)),
+
+            Step::Hold(holds) => server.holds.extend(holds.iter().map(|(name, hold)| {
+                let (hold, is_started) = (hold.clone(), false);
+                (name.clone(), KeptHold { hold, is_started })
+            })),
+            Step::Release(services) => server.holds.retain(|name, _| !services.contains(name)),
+            Step::HandOver(ids) => server.hand_over(ids, world.now),
+            Step::Drain(_) => {}
+            Step::Inherit { service, addresses } => {
+                if !world.inherit(index, service, addresses) {
+                    return Err(Trouble::AddressTaken);
+                }
+            }
+            Step::Pause(time) => world.now += time.as_secs(),
 
             Step::Finish { networks, .. } => {
                 server.allowed.clone_from(&networks.placed);

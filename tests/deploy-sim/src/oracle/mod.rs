@@ -1,4 +1,4 @@
-//! Judges what commands do by the five rules of a deployment, from what has really happened.
+//! Judges what commands do by the six rules of a deployment, from what has really happened.
 //!
 //! | Rule | Module |
 //! |---|---|
@@ -6,9 +6,11 @@
 //! | nothing changes unasked | `stability` |
 //! | status 0 means that each server runs exactly the release | `arrival`, `releases` |
 //! | the way back works | `failures` |
+//! | an update loses no request | `clients` |
 //! | a command touches only its own project | this one |
 
 mod arrival;
+mod clients;
 mod data;
 mod failures;
 mod lineage;
@@ -22,6 +24,7 @@ use weave_release::command::{CommandFailure, Event};
 use weave_release::ledger::{Release, ReleaseNumber};
 use weave_release::step::Step;
 
+use self::clients::Clients;
 use self::lineage::{DataHistory, Store};
 use self::releases::ReleaseHistory;
 use self::stability::Promises;
@@ -40,6 +43,7 @@ pub enum Rule {
     NothingUnasked,
     ExactlyTheRelease,
     WayBack,
+    NoRequestIsLost,
     OwnProjectOnly,
 }
 
@@ -94,6 +98,7 @@ struct Command {
     /// The earlier commands of which its servers have a record.
     known: Commands,
     promises: Promises,
+    clients: Clients,
     /// The release that its plan leads to.
     target: Option<Release>,
     /// The services that its plan keeps as they are.
@@ -172,6 +177,7 @@ impl Oracle {
             own: 1 << (Commands::BITS - self.recorded.leading_zeros()),
             known,
             promises: Promises::default(),
+            clients: Clients::default(),
             target: None,
             kept: Services::new(),
             with_directories: Services::new(),
@@ -233,6 +239,7 @@ impl Oracle {
         self.judge(self.check_checkout(project, &command, outcome));
         if !invocation.is_dry_run {
             self.judge(self.check_arrival(world, project, &command, outcome));
+            self.judge(command.clients.check_end(world, &command, outcome));
             self.judge(check_secrets(world, &command, outcome));
 
             self.releases.note_end(world, project, &command, outcome);
@@ -307,6 +314,7 @@ impl Oracle {
             Event::Planned(plan) => {
                 command.target = plan.destination.as_ref().map(|own| own.release.clone());
                 command.kept.clone_from(&plan.kept);
+                command.clients = Clients::of(world, command, plan);
 
                 let shares = plan.destination.iter().flat_map(|own| &own.shares);
                 for (name, service) in shares.flat_map(|share| &share.services) {
@@ -406,7 +414,8 @@ impl Oracle {
 
         self.data.observe(world);
         if let Some(command) = &self.command {
-            self.judge(stability::check_promises(world, command));
+            let finding = stability::check_promises(world, command);
+            self.judge(finding.and(command.clients.check_moment(world, command)));
         }
     }
 

@@ -298,7 +298,10 @@ impl Allocator {
                 return self.blocks.shortages.push(range);
             }
             None => {
-                self.blocks.shortages.push(range);
+                // A peer that asks for a block turns to other owners first.
+                if count.is_none_or(|count| count == 1) {
+                    self.blocks.shortages.push(range);
+                }
                 #[expect(
                     clippy::let_underscore_must_use,
                     reason = "without an answer, the peer asks again"

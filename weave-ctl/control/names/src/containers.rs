@@ -6,7 +6,7 @@
 //! container may see.
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use weave_mesh::reconcile::hash;
@@ -55,6 +55,7 @@ pub struct Container {
     pub project_names: Vec<String>,
     /// Addresses of the interface.
     pub attached: Vec<IpAddr>,
+    pub lasting: Option<LastingAddress>,
     /// Docker networks.
     pub networks: Vec<NetworkMembership>,
     /// Search list of its resolver, if that is known.
@@ -64,6 +65,13 @@ pub struct Container {
     /// Upstream servers to which Docker forwards this container's queries for external names; empty
     /// if unknown.
     pub forwarders: Vec<IpAddr>,
+}
+
+/// Address of a predecessor that has a container's names, although its interface has another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LastingAddress {
+    pub named: Ipv4Addr,
+    pub own: Ipv4Addr,
 }
 
 /// Alias by which one container refers to another (`docker run --link`).
@@ -224,6 +232,19 @@ impl Containers {
                     .filter(|membership| membership.is_weave)
                     .flat_map(|membership| &membership.addresses);
                 part.attached.iter().chain(on_weave).next().copied()
+            })
+    }
+
+    /// Returns the address of the querier's interface, if its names have this other one. Programs
+    /// bind to the address of their name, or look for it among their interfaces.
+    pub(crate) fn own_address(&self, querier: DnsClient, named: Ipv4Addr) -> Option<Ipv4Addr> {
+        let owners = self.by_address.get(&named.into())?.iter();
+
+        owners
+            .filter_map(|key| self.all.get(key))
+            .find_map(|owner| {
+                let lasting = owner.lasting.filter(|lasting| lasting.named == named)?;
+                (self.find(querier)?.id == owner.id).then_some(lasting.own)
             })
     }
 

@@ -624,6 +624,15 @@ impl Zone {
             found.clear();
         }
         keep_ready(found);
+
+        for answer in found.iter_mut().filter(|answer| answer.local) {
+            if let Some(named) = &mut answer.addr {
+                *named = self
+                    .containers
+                    .own_address(querier, *named)
+                    .unwrap_or(*named);
+            }
+        }
         outcome
     }
 

@@ -75,6 +75,7 @@ fn zone() -> Zone {
         ("default", "d", "0.9"),
     ] {
         let interface = Container {
+            lasting: None,
             nameservers: Vec::new(),
             forwarders: Vec::new(),
             search: None,

@@ -76,6 +76,8 @@ pub enum NodeInput {
     Container(ContainerLife),
     /// Readiness of the running Docker container with this ID.
     Readiness(OwnerId, weave_names::entry::Readiness),
+    /// Whether a deployment makes the container with this ID refuse connections, however ready it is.
+    Refusing(OwnerId, bool),
     /// Message for the [unicast channel](crate::unicast) of a peer. It is dropped if no route leads
     /// there.
     Unicast(PeerName, Vec<u8>),

@@ -136,6 +136,8 @@ pub(crate) struct NameTable {
     restored: BTreeSet<OwnerId>,
     /// Docker containers that are not ready. Their saved names say so too.
     unready: BTreeSet<OwnerId>,
+    /// Docker containers that count as not ready, because they refuse connections.
+    refusing: BTreeSet<OwnerId>,
     unsaved: Updates,
 }
 
@@ -155,6 +157,7 @@ impl NameTable {
             removed: BTreeSet::new(),
             restored: BTreeSet::new(),
             unready: BTreeSet::new(),
+            refusing: BTreeSet::new(),
             unsaved: Updates::new(),
         }
     }
@@ -229,7 +232,7 @@ impl NameTable {
             name,
         } = new;
 
-        tags.is_unready = self.unready.contains(owner);
+        tags.is_unready = self.readiness(owner) == Readiness::Unready;
         let marked = tags.mark(owner, scope);
         if unless_removed
             && let Some(hostname) = self.names.qualify(name)
@@ -279,7 +282,25 @@ impl NameTable {
             Readiness::Unready => self.unready.insert(id.into()),
         };
         if is_changed {
-            self.names.set_readiness(out, id, readiness);
+            self.names.set_readiness(out, id, self.readiness(id));
+        }
+    }
+
+    /// Sets whether a Docker container refuses connections, for its present and future names.
+    pub(crate) fn set_refusing(&mut self, out: &mut dyn ChannelContext, id: &str, refuses: bool) {
+        if refuses {
+            self.refusing.insert(id.into());
+        } else {
+            self.refusing.remove(id);
+        }
+        self.names.set_readiness(out, id, self.readiness(id));
+    }
+
+    fn readiness(&self, id: &str) -> Readiness {
+        if self.unready.contains(id) || self.refusing.contains(id) {
+            Readiness::Unready
+        } else {
+            Readiness::Ready
         }
     }
 

@@ -561,6 +561,10 @@ impl Node {
                 self.gossip
                     .names(time, |names, out| names.set_readiness(out, &id, readiness));
             }
+            NodeInput::Refusing(id, refuses) => {
+                self.gossip
+                    .names(time, |names, out| names.set_refusing(out, &id, refuses));
+            }
             NodeInput::Unicast(to, message) => self.gossip.send_unicast(time, to, message),
             NodeInput::Save(key, value) => self.saving.update([(key, value)]),
             NodeInput::Disk(failure) => self.on_disk(time, failure),

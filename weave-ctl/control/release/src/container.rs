@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::step::Addresses;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Container {
     pub id: String,
@@ -33,8 +35,8 @@ pub struct Container {
     /// Whether a snapshot that it mounts is gone.
     pub has_lost_files: bool,
     pub networks: BTreeSet<String>,
-    /// IPv4 addresses.
-    pub addresses: BTreeSet<String>,
+    /// IPv4 addresses that clients may have looked up. They are kept for a while after its end.
+    pub addresses: Addresses,
     /// Ports of the host that it asks for.
     pub host_ports: Vec<RangeInclusive<u16>>,
     /// The Compose files that were loaded after the main one, if no deployment has made it.

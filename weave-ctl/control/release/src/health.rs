@@ -18,6 +18,8 @@ const LISTEN_DEADLINE: Duration = Duration::from_secs(60);
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
 /// Time for which a container may keep crashing, for the same reason.
 const CRASH_DEADLINE: Duration = Duration::from_secs(20);
+/// The same while clients wait for it, and no other service can be the cause.
+const URGENT_CRASH_DEADLINE: Duration = Duration::from_secs(4);
 /// Time in which Docker must restart a container. It pauses for up to a minute.
 const RESTART_DEADLINE: Duration = Duration::from_secs(75);
 
@@ -62,6 +64,8 @@ pub struct Expectation {
     pub is_established: bool,
     /// Whether a failure only ends the wait.
     pub may_fail: bool,
+    /// Whether clients wait for it, and it has nothing to wait for itself.
+    pub is_urgent: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -94,11 +98,17 @@ impl Expectation {
         let failed = |problem: &str| Verdict::Failed(problem.to_owned());
         let is_job = self.lifetime == Lifetime::Job;
 
+        let (crash_deadline, recovery_time) = if self.is_urgent {
+            (URGENT_CRASH_DEADLINE, Duration::ZERO)
+        } else {
+            (CRASH_DEADLINE, RECOVERY_TIME)
+        };
+
         let last_start = seen.elapsed.saturating_sub(container.uptime);
         let is_crashing = match container.state {
             ContainerState::Restarting if seen.restarts == 0 => seen.elapsed >= RESTART_DEADLINE,
-            ContainerState::Restarting => seen.elapsed >= CRASH_DEADLINE,
-            _ => seen.restarts >= 2 && last_start >= CRASH_DEADLINE,
+            ContainerState::Restarting => seen.elapsed >= crash_deadline,
+            _ => seen.restarts >= 2 && last_start >= crash_deadline,
         };
 
         match container.state {
@@ -119,13 +129,27 @@ impl Expectation {
             _ if is_job => Verdict::Undecided,
 
             ContainerState::Unhealthy
-                if seen.elapsed >= RECOVERY_TIME + container.check_period.unwrap_or_default() =>
+                if seen.elapsed >= recovery_time + container.check_period.unwrap_or_default() =>
             {
                 failed("is unhealthy")
             }
             ContainerState::Healthy => self.after(container, Duration::ZERO),
             ContainerState::Running => self.judge_unchecked(container),
             _ => Verdict::Undecided,
+        }
+    }
+
+    /// Returns whether clients should get through to a container, though it may still be on probation.
+    #[must_use]
+    pub fn may_serve(&self, container: &Container) -> bool {
+        let listening = &container.listening;
+
+        match container.state {
+            ContainerState::Healthy => true,
+            ContainerState::Running if !listening.is_empty() && self.ports.is_subset(listening) => {
+                true
+            }
+            _ => self.judge(container, Observation::default()) == Verdict::Ready,
         }
     }
 
@@ -268,6 +292,32 @@ mod tests {
                 expected,
                 "{listening:?}"
             );
+        }
+    }
+
+    #[test]
+    fn clients_get_through_once_a_container_listens_or_is_healthy() {
+        let expectation = Expectation {
+            lifetime: Daemon,
+            ports: [80, 81].into(),
+            port_rule: PortRule::Same,
+            monitor: Some(Duration::from_secs(30)),
+            ..Expectation::default()
+        };
+
+        for (state, listening, expected) in [
+            (Healthy, &[][..], true),
+            (Running, &[80, 81], true),
+            (Running, &[81], false),
+            (Starting, &[80, 81], false),
+            (Restarting, &[], false),
+        ] {
+            let container = Container {
+                state,
+                listening: listening.iter().copied().collect(),
+                ..Container::default()
+            };
+            assert_eq!(expectation.may_serve(&container), expected, "{container:?}");
         }
     }
 

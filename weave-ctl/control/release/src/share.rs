@@ -184,20 +184,38 @@ impl ServiceShare {
         }
     }
 
-    /// Returns the name that a container of this service should have.
+    /// Returns the name that each of the service's containers should have, while the `others` keep theirs.
+    ///
+    /// The names have the lowest numbers that are free. Compose's own numbers grow whenever a container starts
+    /// beside its predecessor.
     #[must_use]
-    pub fn container_name(&self, project: &str, container: &Container) -> String {
-        let usual = || {
-            format!(
-                "{project}-{}-{}{}",
-                container.service, container.number, self.name_suffix
-            )
+    pub fn container_names<'c>(
+        &self,
+        project: &str,
+        mut containers: Vec<&'c Container>,
+        others: &[&Container],
+    ) -> Vec<(&'c Container, String)> {
+        containers.sort_by_key(|container| container.number);
+        let Some(service) = containers.first().map(|container| &container.service) else {
+            return Vec::new();
         };
+        if let Some(name) = &self.definition().container_name {
+            return Vec::from_iter(containers.into_iter().map(|own| (own, name.clone())));
+        }
 
-        self.definition()
-            .container_name
-            .clone()
-            .unwrap_or_else(usual)
+        let names: Vec<String> = (1..)
+            .map(|number: u32| format!("{project}-{service}-{number}{}", self.name_suffix))
+            .filter(|name| others.iter().all(|other| other.name != *name))
+            .take(containers.len())
+            .collect();
+        let is_free = |name: &&String| containers.iter().all(|own| own.name != **name);
+        let mut free = names.iter().filter(is_free);
+
+        let named = containers.iter().filter_map(|own| {
+            let kept = names.iter().find(|name| **name == own.name);
+            Some((*own, kept.or_else(|| free.next())?.clone()))
+        });
+        named.collect()
     }
 
     /// Names what differs from an earlier version of the service, without any value.

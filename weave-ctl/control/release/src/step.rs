@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use weave_types::address::IpNetwork;
 
 use crate::Services;
 use crate::health::Expectation;
@@ -19,6 +21,9 @@ use crate::tree::ContentHash;
 
 /// IDs of containers.
 pub type ContainerIds = BTreeSet<String>;
+
+/// Addresses of containers, with the prefix lengths of their subnets.
+pub type Addresses = BTreeSet<IpNetwork>;
 
 /// Actions that may run at the same time. Each server takes its own in order.
 pub type Wave = Vec<Action>;
@@ -104,10 +109,25 @@ pub enum Step {
         id: String,
         name: String,
     },
-    /// Takes containers out of their services, and waits until they get no more requests.
-    Drain(ContainerIds),
+    /// Takes containers out of WeaveDNS's answers for their services, and frees their names.
+    Unlist(ContainerIds),
     /// Stops and removes containers, but not their volumes.
     Remove(ContainerIds),
+
+    /// Holds back the new connections of services, and keeps their addresses and names.
+    Hold(BTreeMap<String, Hold>),
+    /// Ends the holds that these services still have.
+    Release(Services),
+    /// Sends the new connections of some containers to the others of their services.
+    HandOver(ContainerIds),
+    /// Waits until the clients of some containers are gone, at most for their `stop_grace_period`.
+    Drain(ContainerIds),
+    /// Lets a service answer at those of these addresses that it lacks.
+    Inherit {
+        service: String,
+        addresses: Addresses,
+    },
+    Pause(Duration),
 
     /// Gives up the networks and the services that the server no longer has.
     Finish {
@@ -134,6 +154,28 @@ pub enum Step {
     RemoveVolumes(BTreeSet<String>),
     /// Removes all releases, with their files, secrets and images.
     Forget,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hold {
+    pub mode: HoldMode,
+    /// The hold ends by itself once a later [`Step::Start`] has yielded containers that
+    /// [may serve](Expectation::may_serve).
+    pub until: Option<Expectation>,
+}
+
+impl Hold {
+    pub const UNTIL_RELEASED: Self = Self {
+        mode: HoldMode::Wait,
+        until: None,
+    };
+}
+
+/// What happens to a new connection during a [`Hold`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HoldMode {
+    Wait,
+    Refuse,
 }
 
 /// A way to get an image.

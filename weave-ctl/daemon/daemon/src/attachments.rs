@@ -115,13 +115,16 @@ fn describe(
         },
     };
 
+    let mut unnamed = record.networks();
+    unnamed.retain(|address| record.named_addresses().all(|named| named.cidr != *address));
+
     Attachment {
         id: container.id.clone(),
         workload,
         aliases: container.aliases.clone(),
         state,
         addresses: with_implied_ipv6(endpoints, &record.networks()),
-        inherited: with_implied_ipv6(endpoints, &record.inherited),
+        inherited: with_implied_ipv6(endpoints, &unnamed),
     }
 }
 

@@ -26,6 +26,7 @@ mod firewall;
 mod firewall_tasks;
 mod gateways;
 mod handle;
+mod handovers;
 mod host_resolver;
 mod isolation;
 mod lease;

@@ -5,12 +5,15 @@
 //! up is left to [`crate::admission`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use weave_common::Handover;
 use weave_container_net::ps;
 use weave_firewall::expose;
 use weave_host_net::bridge::{self, HOST_END, is_port};
+use weave_host_net::marks::DeviceMark;
 use weave_host_net::weave_link::WeaveLink;
 use weave_netlink::link::Link;
 use weave_netlink::{Mac, NetError};
@@ -23,6 +26,7 @@ use weave_types::address::IpNetwork;
 use weave_types::sources::Sources;
 
 use crate::Config;
+use crate::handovers::{self, MarkedPort};
 use crate::isolation::Isolation;
 use crate::lease::LeaseGuard;
 use crate::overlays::Overlays;
@@ -37,6 +41,7 @@ struct PortState {
     /// The port's hairpin setting. It is remembered here, because a port loses it on leaving the
     /// bridge.
     hairpin: bool,
+    has_limit: bool,
     /// MAC address for which the bridge has a static entry at this port.
     pinned: Option<Mac>,
     /// Description of the port, if its container may send from further networks.
@@ -50,6 +55,10 @@ pub(crate) struct Ports {
     /// For containers that may send from extra networks, the parts of those networks that nobody
     /// else uses. `None` until the node has reported them.
     free: Option<FreeSources>,
+    /// What [`handovers::find`] needs to know of each port, by interface index.
+    marked: BTreeMap<u32, MarkedPort>,
+    /// Ports that share an address.
+    sharing: BTreeSet<u32>,
     /// Networks of the ports.
     pub(crate) isolation: Isolation,
     pub(crate) lease: LeaseGuard,
@@ -61,11 +70,9 @@ pub(crate) fn polling_interval(containers: usize) -> Duration {
     Duration::from_secs(containers as u64)
 }
 
-/// Tells the fast path whether a port has a bandwidth limit.
-fn set_limited(datapath: Option<&mut Datapath>, ifindex: u32, is_limited: bool) {
-    if let Some(Err(error)) = datapath.map(|datapath| datapath.set_limited(ifindex, is_limited)) {
-        tracing::warn!(%error, "cannot apply a bandwidth limit to the fast path");
-    }
+fn ports_of(handovers: &BTreeMap<IpAddr, Handover>) -> BTreeSet<u32> {
+    let pairs = handovers.values().map(|own| [own.giver, own.taker]);
+    pairs.flatten().collect()
 }
 
 /// Removes a deleted interface from the fast path.
@@ -80,6 +87,7 @@ impl PortState {
     fn new(name: &str) -> Self {
         Self {
             hairpin: name.starts_with(HOST_END),
+            has_limit: false,
             pinned: None,
             with_sources: None,
         }
@@ -136,6 +144,8 @@ impl Ports {
             by_index: BTreeMap::new(),
             on_deleted,
             free: None,
+            marked: BTreeMap::new(),
+            sharing: BTreeSet::new(),
             isolation: Isolation::default(),
             lease: LeaseGuard::default(),
         }
@@ -145,6 +155,50 @@ impl Ports {
         self.by_index
             .entry(ifindex)
             .or_insert_with(|| PortState::new(name))
+    }
+
+    /// Remembers the bandwidth limit and the marks of a port.
+    fn note(&mut self, link: &Link, port: &PortInfo) {
+        self.entry(link.index, &link.name).has_limit = link.bandwidth().is_set();
+
+        let is_yielding = link.has_mark(DeviceMark::Yielding);
+        self.marked.insert(link.index, (port.clone(), is_yielding));
+    }
+
+    /// Tells the fast path whether it may bypass a port's queues and filters.
+    fn set_limited(&self, overlays: &mut Overlays, ifindex: u32) {
+        let is_limited = self.sharing.contains(&ifindex)
+            || self.by_index.get(&ifindex).is_some_and(|own| own.has_limit);
+
+        if let Some(datapath) = overlays.programs_mut()
+            && let Err(error) = datapath.set_limited(ifindex, is_limited)
+        {
+            tracing::warn!(%error, "cannot keep the fast path from bypassing a port");
+        }
+    }
+
+    /// Makes the BPF programs steer the addresses that two ports share.
+    fn steer(&mut self, overlays: &mut Overlays) -> Result<(), DatapathError> {
+        let handovers = handovers::find(&self.marked);
+        let earlier = std::mem::replace(&mut self.sharing, ports_of(&handovers));
+        for ifindex in earlier.symmetric_difference(&self.sharing) {
+            self.set_limited(overlays, *ifindex);
+        }
+
+        let Ok(datapath) = overlays.port_programs() else {
+            return Ok(());
+        };
+        for (port, _) in self.sharing.iter().filter_map(|own| self.marked.get(own)) {
+            datapath.isolate_port(&port.name, port.ifindex)?;
+        }
+        datapath.set_handovers(&handovers)
+    }
+
+    /// Like [`Self::steer`], for callers with nobody to tell. The next scan tries again.
+    fn steer_or_warn(&mut self, overlays: &mut Overlays) {
+        if let Err(error) = self.steer(overlays) {
+            tracing::warn!(%error, "cannot steer an address that two containers share");
+        }
     }
 
     /// Attaches the BPF program to a port. Without the program, its traffic takes the bridge, and
@@ -283,15 +337,16 @@ impl Ports {
         overlays: &mut Overlays,
         link: &Link,
     ) -> Result<(), DatapathError> {
-        let is_limited = link.bandwidth().is_set();
-        set_limited(overlays.programs_mut(), link.index, is_limited);
-
         let port = info(link);
+        self.note(link, &port);
+        self.set_limited(overlays, link.index);
+
         let attached = self.attach_program(&host.config, overlays.programs_mut(), &port);
+        let steered = self.steer(overlays);
         self.isolation.update(overlays, &port);
         self.pin_mac(host, link).await;
         tell(host, PortChange::Seen(port)).await;
-        attached
+        attached.and(steered)
     }
 
     /// Handles the deletion of any interface. Returns whether it was a port.
@@ -302,6 +357,9 @@ impl Ports {
         ifindex: u32,
         name: &str,
     ) -> bool {
+        if self.marked.remove(&ifindex).is_some() {
+            self.steer_or_warn(overlays);
+        }
         if let Ok(datapath) = overlays.port_programs() {
             forget(datapath, ifindex);
         }
@@ -403,12 +461,14 @@ impl Ports {
             }
         }
 
+        self.marked.clear();
         for (port, link) in ports.iter().zip(present.values()) {
-            set_limited(
-                overlays.programs_mut(),
-                link.index,
-                link.bandwidth().is_set(),
-            );
+            self.note(link, port);
+        }
+        self.steer_or_warn(overlays);
+
+        for (port, link) in ports.iter().zip(present.values()) {
+            self.set_limited(overlays, link.index);
             let _logged = self.attach_program(&host.config, overlays.programs_mut(), port);
             self.pin_mac(host, link).await;
         }

@@ -19,7 +19,9 @@ pub mod dns_redirect;
 pub mod expose;
 mod fingerprint;
 pub mod firewalld;
+pub mod former_addresses;
 pub mod gateway;
+pub mod hold;
 pub mod iptables;
 pub mod joined_bridges;
 pub mod managed;
@@ -97,7 +99,7 @@ impl AcceptedTraffic {
     }
 }
 
-/// Removes the tables of [`mesh_ports`], [`dns_redirect`], [`policy_table`] and
+/// Removes the tables of [`mesh_ports`], [`dns_redirect`], [`hold`], [`policy_table`] and
 /// [`crate::named_gateways`], the chains of [`iptables`] and the zone of [`firewalld`]. The
 /// rules of other modules, such as [`crate::gateway`] and [`crate::service`], stay.
 ///
@@ -110,8 +112,10 @@ pub async fn clear(ns: &Netns, bridge: &str) -> Result<(), NetError> {
     let policy = policy_table::TABLES.remove(ns).await;
     let dns = dns_redirect::clear(ns).await;
     let gateways = named_gateways::TABLES.remove(ns).await;
+    let held = hold::clear(ns).await;
 
     mesh_ports
+        .and(held)
         .and(gateways)
         .and(policy)
         .and(dns)

@@ -21,6 +21,8 @@ pub enum DeviceMark {
     Secondary,
     /// Set on a weave port or a secondary port if enforced policy rules apply to its container.
     Restricted,
+    /// Set on a port whose container leaves new connections to another that has the same address.
+    Yielding,
 }
 
 impl DeviceMark {
@@ -34,6 +36,7 @@ impl DeviceMark {
             Self::Encrypted => format!("weave-encrypted-{ifindex:x}"),
             Self::Secondary => format!("veth-weave-secondary-{ifindex:x}"),
             Self::Restricted => format!("veth-weave-restricted-{ifindex:x}"),
+            Self::Yielding => format!("veth-weave-yielding-{ifindex:x}"),
             Self::Labelled => format!("veth-weave-labelled-{ifindex:x}"),
             Self::Ipv6Off => format!("veth-weave-ipv6-off-{ifindex:x}"),
         }

@@ -151,7 +151,7 @@ pub struct Attachment {
     pub state: ContainerState,
     /// All addresses of the interface.
     pub addresses: Vec<IpAddr>,
-    /// The subset of `addresses` that was inherited from containers that this one has replaced.
+    /// The subset of `addresses` without names, which a container has if it has replaced another.
     pub inherited: Vec<IpAddr>,
 }
 

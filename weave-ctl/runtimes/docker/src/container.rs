@@ -4,6 +4,7 @@
 
 use weave_container_net::container::{self, Container};
 use weave_container_net::{ContainerError, resolv_conf};
+use weave_endpoints::replicas::ComposeService;
 use weave_endpoints::{ContainerFiles, Error, Record, Runtime};
 use weave_names::containers;
 use weave_names::search::SearchList;
@@ -12,6 +13,7 @@ use weave_policy::workload::COMPOSE_SERVICE;
 use crate::DockerContainer;
 use crate::inspect::NetworkEndpoint;
 pub use crate::lookup::resolve;
+use crate::placement::{ONE_OFF_LABEL, PROJECT_LABEL, UNLISTED_SUFFIX};
 
 /// Returns the marker link that `weave compose setup` adds to a container. It tells weave that
 /// links to this name refer to a service of the same project. Docker just sees one more alias.
@@ -58,12 +60,27 @@ impl DockerContainer {
             && !self.inherited_labels().contains(COMPOSE_SERVICE)
     }
 
-    /// Copies this container's labels and published ports into `container`.
+    /// Returns the service that `docker compose up` has created the container for. No image has the
+    /// label that says so.
+    fn replica_of(&self) -> Option<ComposeService> {
+        self.labels
+            .get(ONE_OFF_LABEL)
+            .filter(|is_one_off| *is_one_off == "False")?;
+
+        Some(ComposeService {
+            project: self.labels.get(PROJECT_LABEL)?.clone(),
+            name: self.labels.get(COMPOSE_SERVICE)?.clone(),
+        })
+    }
+
+    /// Copies this container's labels, service and published ports into `container`.
     pub(crate) fn label(
         &self,
         container: &mut weave_endpoints::EndpointContainer,
     ) -> Result<(), Error> {
         container.set_labels(self.labels.clone(), &self.inherited_labels())?;
+        container.replica_of = self.replica_of();
+        container.is_unlisted = self.name.ends_with(UNLISTED_SUFFIX);
         if let Some(endpoint) = &mut container.labels {
             endpoint.published.clone_from(&self.published);
         }
@@ -113,6 +130,7 @@ impl DockerContainer {
             scope: described.scope(),
             project_names: Default::default(),
             attached: Vec::new(),
+            lasting: None,
             networks: self
                 .endpoints
                 .iter()

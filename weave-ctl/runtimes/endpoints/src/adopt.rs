@@ -293,8 +293,13 @@ impl EndpointsState {
 
             // Remove the addresses that the container inherited from its predecessor. Only the lost
             // record reserved them, so the allocator could now give them to another container.
-            if let Some(found) = found {
-                former_addresses::remove(&self.nl, &found.ns, port, |_| true).await?;
+            if let Some((found, own)) = found.zip(record.own_ipv4()) {
+                let range = self.settings.ipv6;
+                former_addresses::remove(&self.nl, &found.ns, port, own, range).await?;
+
+                let port = self.nl.link(&port.name).await?;
+                self.read_interface(&mut record, &port, Some(&found.ns))
+                    .await?;
             }
             return Ok(Some(record));
         }
@@ -370,7 +375,8 @@ impl EndpointsState {
 
         let Some(inside) = inside else { return Ok(()) };
 
-        let ipv4_networks: Vec<_> = inside.cidrs.iter().copied().map(IpNetwork::from).collect();
+        let own = inside.cidrs.iter().copied().map(IpNetwork::from);
+        let ipv4_networks: Vec<_> = own.chain(record.inherited.iter().copied()).collect();
         let implied = self.complete(&ipv4_networks);
         record.addresses = inside
             .addresses()

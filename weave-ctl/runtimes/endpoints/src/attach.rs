@@ -12,12 +12,10 @@
 mod addresses;
 mod port;
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tracing::Instrument as _;
@@ -29,7 +27,6 @@ use weave_netlink::link::{Link, check_name};
 use weave_netlink::routes::Route;
 use weave_netlink::{NetError, Netns, underlay};
 use weave_node::RequestError;
-use weave_node_handle::IfRemoved;
 use weave_types::address::{self, Address, Cidr, CidrError, IpNetwork};
 use weave_types::network::{self, InvalidName, NetworkName};
 use weave_types::sources::Sources;
@@ -126,6 +123,9 @@ pub struct InterfaceRequest {
     pub veth: Option<Link>,
     /// Addresses to assign to the interface.
     pub wanted: Vec<WantedAddress>,
+    /// Address that another container of the same service has, or has had, and at which this one is to
+    /// answer too.
+    pub inherits: Option<IpNetwork>,
     /// Routes, if they depend on the addresses.
     pub routes: Option<PlanRoutes>,
     /// Time limit for obtaining the addresses.
@@ -316,6 +316,13 @@ impl AttachTransaction {
         self.port.as_ref().and(self.before.as_ref())
     }
 
+    /// Returns whether `record` is the first that names the container of an interface of the plugin.
+    fn is_described_now(&self, record: &Record) -> bool {
+        record.runtime == Runtime::Plugin
+            && record.is_described()
+            && !self.before.as_ref().is_some_and(Record::is_described)
+    }
+
     /// Makes the changes. `cancelled` completes when nobody waits for the result any more.
     async fn act(
         &self,
@@ -325,6 +332,17 @@ impl AttachTransaction {
         let state = &self.slot.state;
         let mut record = std::mem::take(&mut request.record);
         let endpoints = Endpoints(state.clone());
+
+        let gains_addresses = self.is_described_now(&record) || request.inherits.is_some();
+        let _turn = match &record.container.replica_of {
+            Some(service)
+                if state.verdict_for(&record.container).is_some()
+                    || (gains_addresses && state.has_past(service)) =>
+            {
+                Some(endpoints.turn_of(service).await)
+            }
+            _ => None,
+        };
 
         let addresses = tokio::select! {
             taken = endpoints.within(request.timeout, self.take_all(&mut record, &request)) => taken?,
@@ -342,6 +360,10 @@ impl AttachTransaction {
             state.deleter.delete(&stale).await?;
         }
 
+        if gains_addresses || self.port.is_none() {
+            state.make_way(&record, self.ns.as_ref()).await?;
+        }
+
         let (saved, plugged) = tokio::join!(
             self.slot.store(Some(record.clone())),
             self.plug_in(&record, request.veth.as_ref(), request.is_explicit)
@@ -356,12 +378,16 @@ impl AttachTransaction {
             }),
         );
 
-        state.succeed(&record).await;
+        if record.is_described() {
+            state.succeed(&record).await;
+        }
         if self.port.is_none() || request.is_explicit {
             FORMER_ADDRESS.record(&record.port, degraded::outcome(&self.lost.lock()));
         }
 
-        let unregistered = self.register(&record, request.is_explicit).await;
+        let unregistered = state
+            .register(self.changed(), &record, request.is_explicit)
+            .await;
         NAMES.record(&record.port, degraded::outcome(&unregistered));
         notes.extend(unregistered);
 
@@ -433,6 +459,10 @@ impl AttachTransaction {
                 }
 
                 pair.configure().await?;
+                if !record.inherited.is_empty() {
+                    state.allow_former(record).await?;
+                    state.add_former(record, ns).await?;
+                }
             }
             (None, port) => {
                 if port.is_none() {
@@ -458,70 +488,6 @@ impl AttachTransaction {
         Ok(notes)
     }
 
-    /// Returns the entries for WeaveDNS, including those that follow from being on a named network.
-    fn dns_entries(&self, record: &Record) -> BTreeSet<(IpAddr, String)> {
-        let state = &self.slot.state;
-        let mut entries: BTreeSet<_> = record
-            .dns_entries()
-            .into_iter()
-            .map(|(ip, name)| (ip, name.to_owned()))
-            .collect();
-        let Some(domain) = &state.settings.domain else {
-            return entries;
-        };
-
-        let networks = state.control.node.networks();
-        for ip in record.addresses_at(None) {
-            if networks.at(ip).is_some() {
-                let names = record.implicit_names().into_iter();
-                entries.extend(names.map(|name| (ip, crate::qualify(name, domain))));
-            }
-        }
-
-        entries
-    }
-
-    /// Updates the container's names in WeaveDNS. Returns warnings, as the container works without its names.
-    async fn register(&self, record: &Record, is_explicit: bool) -> Vec<String> {
-        let control = &self.slot.state.control;
-        let before = self
-            .changed()
-            .filter(|before| before.container.namespace.is_some());
-        let old = before
-            .map(|before| self.dns_entries(before))
-            .unwrap_or_default();
-        let new = self.dns_entries(record);
-
-        let removals = old.difference(&new).map(|(ip, name)| {
-            control
-                .remove_names(&record.owner, Some(*ip), Some(name))
-                .boxed()
-        });
-
-        let scope = record.scope();
-        let if_removed = if before.is_some() && !is_explicit {
-            IfRemoved::Skip
-        } else {
-            IfRemoved::Restore
-        };
-        let additions = new.iter().map(|(ip, name)| {
-            control
-                .node
-                .add_name(&record.owner, Some(&scope), *ip, name, if_removed)
-                .boxed()
-        });
-
-        let changes: Vec<_> = removals.chain(additions).collect();
-        join_all(changes)
-            .await
-            .into_iter()
-            .filter_map(Result::err)
-            // Such a name is in force, and the node saves it later.
-            .filter(|error| !matches!(error, RequestError::NotSaved(_)))
-            .map(|error| format!("cannot register {}: {error}", record.container.name))
-            .collect()
-    }
-
     /// Restores the interface, the record and the addresses to their previous state.
     async fn undo(&self) -> Result<(), Error> {
         let slot = &self.slot;
@@ -538,7 +504,7 @@ impl AttachTransaction {
 
         let second = std::mem::take(&mut *self.second.lock());
         for addr in second {
-            control.release_anonymous(addr).await?;
+            slot.state.release_unless_kept(addr, "").await?;
         }
 
         let owned = control.lookup(&slot.key).await?;
@@ -565,6 +531,7 @@ fn keep_interface(record: &mut Record, same: &Record) {
 
     record.addresses.clone_from(&same.addresses);
     record.inherited.clone_from(&same.inherited);
+    (record.lasting, record.is_newcomer) = (same.lasting, same.is_newcomer);
     record.network_names.clone_from(&same.network_names);
 }
 

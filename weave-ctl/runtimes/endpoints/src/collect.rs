@@ -64,6 +64,9 @@ impl Endpoints {
             tracing::warn!(%error, "cannot look for attached containers; trying again");
             tokio::time::sleep(PAUSE).await;
         }
+        if let Err(error) = self.clear_holds().await {
+            tracing::warn!(%error, "cannot clean up after an interrupted deployment");
+        }
         self.0.is_adopted.send_replace(true);
         tokio::spawn(self.clone().follow_shortages());
 

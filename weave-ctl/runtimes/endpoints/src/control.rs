@@ -13,7 +13,7 @@ use weave_api_types::waiting::AddressWait;
 pub use weave_ipam::operations::ANONYMOUS;
 pub use weave_ipam::operations::AddressPreference;
 use weave_ipam::operations::ClaimOptions;
-use weave_names::containers;
+use weave_names::containers::{self, LastingAddress};
 use weave_names::names::NameFilter;
 use weave_node::{ContainerLife, NodeInput, ReportDetail, RequestError};
 use weave_node_handle::{AllocateOptions, NodeHandle};
@@ -189,6 +189,13 @@ impl ControlPlane {
             id: record.container.id.clone(),
             scope: record.scope(),
             attached: record.addresses.iter().map(|own| own.cidr.ip()).collect(),
+            lasting: ipv4(record.lasting.as_slice())
+                .zip(ipv4(record.own_ipv4().as_slice()))
+                .map(|(named, own)| LastingAddress {
+                    named: named.addr.into(),
+                    own: own.addr.into(),
+                })
+                .next(),
             ..containers::Container::default()
         });
 

@@ -25,6 +25,10 @@ pub(crate) const NAMESERVER: ContainerFeature = ContainerFeature {
     effect: "WeaveDNS is missing from /etc/resolv.conf",
     advice: "create the container again with 'docker run $(weave dns-args)'",
 };
+pub(crate) const TRANSLATION: ContainerFeature = ContainerFeature {
+    effect: "a program that listens only on the container's own address is not reached by name",
+    advice: "install nftables 0.9.7 or later on the host, or let the program listen on all addresses",
+};
 pub(crate) const FORMER_ADDRESS: ContainerFeature = ContainerFeature {
     effect: "an address from before the restart is missing",
     advice: "add another one with 'weave attach ADDRESS CONTAINER'",

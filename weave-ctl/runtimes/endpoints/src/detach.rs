@@ -169,7 +169,9 @@ impl EndpointSlot {
         );
 
         for second in ipv4(record.map_or(&[][..], |record| &record.inherited)).collect::<Vec<_>>() {
-            control.release_anonymous(second.addr).await?;
+            self.state
+                .release_unless_kept(second.addr, &self.key)
+                .await?;
         }
 
         // Removing names fails only if the disk does. Releasing the addresses then fails too, so

@@ -47,6 +47,9 @@ pub enum Error {
         "the image asks for an address that {0} has: choose another one with '-e WEAVE_CIDR=…'"
     )]
     InUse(&'static str),
+    /// A service cannot get back an address that it has had.
+    #[error("another container has {0} now")]
+    NotVacant(IpAddr),
     /// An image has asked for a named network, or for addresses of their pool.
     #[error(
         "an image cannot choose a named network, or addresses of their pool: give '-e WEAVE_CIDR=…' with a value that differs from the image's"

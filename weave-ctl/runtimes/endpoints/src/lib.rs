@@ -23,6 +23,8 @@
 //! | confirm | `unconfirmed.rs` | after the start, asks Docker about its interfaces whose port is missing or vacant |
 //! | collect | `collect.rs` | restores an interface whose namespace still exists; otherwise releases its addresses and names after 30 s |
 //! | remember | `past.rs` | keeps the address of an ended container for its successor, and the user's choices for its next run |
+//! | hold | `hold.rs` | lets connections to a service wait, and keeps its addresses and names, while its containers are replaced |
+//! | hand over | `handover.rs` | passes addresses to a running container of the same service |
 //!
 //! Requests for the same interface run one at a time; all others run concurrently.
 
@@ -36,12 +38,16 @@ mod detach;
 mod error;
 mod files;
 mod former;
+mod handover;
+mod hold;
 pub mod host;
+mod names;
 mod namespace;
 mod networks;
 mod past;
 pub mod reconnect;
 mod record;
+pub mod replicas;
 mod secondary;
 mod unconfirmed;
 
@@ -119,6 +125,8 @@ struct EndpointsState {
     records: Mutex<BTreeMap<String, Record>>,
     /// Interfaces whose containers have ended, by their keys.
     past: Mutex<BTreeMap<String, past::PastInterface>>,
+    /// Services whose new connections are held back.
+    holds: Mutex<BTreeMap<replicas::ComposeService, hold::Hold>>,
     /// Keys of the interfaces that Docker has yet to confirm, each with the time by which it must.
     unconfirmed: Mutex<BTreeMap<String, Instant>>,
     /// Locks of the keys that are in use.
@@ -175,6 +183,7 @@ impl Endpoints {
             control,
             records: Mutex::new(records),
             past,
+            holds: Mutex::default(),
             unconfirmed: Mutex::default(),
             locks: Mutex::default(),
             is_adopted: watch::Sender::default(),
@@ -240,6 +249,11 @@ impl Endpoints {
     pub fn port_vanished(&self, name: &str) {
         for record in self.0.select(|record| record.port == name) {
             self.0.port_vanished.notify_one();
+            self.0.wake_hold(&record.container);
+
+            let (state, ended) = (Arc::clone(&self.0), record.clone());
+            tokio::spawn(async move { state.reclaim_shared(&ended).await });
+
             // Remember the address for a successor now, because the allocator may release it at any
             // moment. If the key is locked, a request is deleting the port itself, so there is
             // nothing to do.
@@ -391,6 +405,12 @@ impl EndpointSlot {
         };
         if before == record {
             return Ok(());
+        }
+
+        // Docker may report the end of a container before the kernel does.
+        if let Some(ended) = before.as_ref().filter(|_| record.is_none()) {
+            self.state.wake_hold(&ended.container);
+            self.state.reclaim_shared(ended).await;
         }
 
         self.state.unconfirmed.lock().remove(&self.key);

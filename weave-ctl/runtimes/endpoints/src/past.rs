@@ -1,19 +1,20 @@
 //! Remembers detached interfaces: their addresses, for a container that replaces the old one, and
 //! the user's choices, for the next run of the same container (control.md 4.11).
 //!
-//! A container with the same name and namespace counts as the successor of one that has ended, and
-//! gets its address if it starts within ten minutes. The entries are saved among the records, so
-//! they survive a restart of the daemon.
+//! A container with the same name and namespace, or of the same Compose service, counts as the
+//! successor of one that has ended, and gets its addresses if it starts within ten minutes. The
+//! entries are saved among the records, so they survive a restart of the daemon.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 use weave_policy::workload::Workload;
-use weave_types::address::{Address, Cidr, ipv4};
+use weave_types::address::{Address, Cidr, IpNetwork, ipv4};
 use weave_types::owner::OwnerId;
 
 use crate::record::is_runtime_id;
-use crate::{Endpoints, EndpointsState, Error, Record, Runtime, UserChoices};
+use crate::replicas::ComposeService;
+use crate::{EndpointContainer, Endpoints, EndpointsState, Error, Record, Runtime, UserChoices};
 
 /// Key prefix that distinguishes saved entries from the records in the same table.
 pub(crate) const PREFIX: &str = "past:";
@@ -35,6 +36,8 @@ pub(crate) struct PastInterface {
     id: String,
     /// Name and policy namespace of the container.
     name: (String, String),
+    #[serde(skip_serializing_if = "Option::is_none")]
+    replica_of: Option<ComposeService>,
     /// Owner of the addresses in the allocator, which may not have released them yet.
     owner: OwnerId,
     port: String,
@@ -44,6 +47,14 @@ pub(crate) struct PastInterface {
     chosen: UserChoices,
     /// Time of the end, in Unix milliseconds.
     ended: u64,
+}
+
+/// How a container is related to one that has ended, from the weakest claim to the strongest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Kinship {
+    Replica,
+    Namesake,
+    Itself,
 }
 
 fn now() -> u64 {
@@ -66,19 +77,12 @@ impl PastInterface {
         let is_allocated_for_docker =
             record.runtime == Runtime::Plugin && !container.has_fixed_address;
 
-        // Clients most likely use the latest or the oldest of the inherited addresses. The others
-        // are not passed on, so that they do not pile up.
-        let mut inherited = record.inherited.iter().copied();
-        let latest = inherited.next();
-        let oldest = inherited.next_back();
-
-        let addresses: Vec<_> = record
-            .named_addresses()
-            .filter(|address| is_named && (address.allocated || is_allocated_for_docker))
-            .map(|address| address.cidr)
-            .chain(latest)
-            .chain(oldest)
-            .collect();
+        let mut addresses = record.known_addresses();
+        addresses.retain(|known| {
+            let mut own = record.addresses.iter();
+            let is_allocated = own.any(|own| own.cidr == *known && own.allocated);
+            is_named && record.is_described() && (is_allocated || is_allocated_for_docker)
+        });
 
         // Keep the user's choices only for plugin and CNI interfaces. Other records last as long as
         // their containers, so they still contain the choices.
@@ -88,6 +92,7 @@ impl PastInterface {
         Some(Self {
             id: container.id.clone(),
             name: name_of(&labels.workload),
+            replica_of: container.replica_of.clone(),
             owner: record.owner.clone(),
             port: record.port.clone(),
             is_of_docker: record.runtime == Runtime::Plugin,
@@ -101,6 +106,21 @@ impl PastInterface {
     /// direction ends the reservation.
     fn time_left(&self) -> Duration {
         WAIT_FOR_SUCCESSOR.saturating_sub(Duration::from_millis(now().abs_diff(self.ended)))
+    }
+
+    /// Returns how strong a container's claim to the addresses is; `None` if it has none.
+    fn claim_of(&self, container: &EndpointContainer) -> Option<Kinship> {
+        let name = name_of(&container.labels.as_ref()?.workload);
+
+        if self.id == container.id {
+            Some(Kinship::Itself)
+        } else if self.replica_of != container.replica_of || container.is_unlisted {
+            None
+        } else if self.name == name {
+            Some(Kinship::Namesake)
+        } else {
+            self.replica_of.as_ref().map(|_| Kinship::Replica)
+        }
     }
 
     fn has_choices(&self) -> bool {
@@ -152,18 +172,31 @@ impl EndpointsState {
 
     /// Creates an entry for an interface whose container has ended, unless one already exists.
     pub(crate) async fn remember(&self, record: &Record) {
-        let Some(entry) =
-            PastInterface::of(record).filter(|entry| entry.is_useful() && !entry.port.is_empty())
-        else {
+        let Some(mut entry) = PastInterface::of(record) else {
             return;
+        };
+        entry.addresses.retain(|cidr| {
+            let is_heir = |other: &Record| {
+                other.key() != record.key() && !other.is_stopped() && other.has_address(cidr.ip())
+            };
+            self.select(is_heir).is_empty()
+        });
+        if !entry.is_useful() || entry.port.is_empty() {
+            return;
+        }
+
+        // A port of the plugin may be named after an address, which another container can get.
+        let key = match record.runtime {
+            Runtime::Plugin => format!("{}:{}", record.key(), entry.id),
+            _ => record.key().to_owned(),
         };
 
         let evicted = {
             let mut all = self.past.lock();
-            if matches!(all.get(record.key()), Some(known) if known.port == entry.port) {
+            if matches!(all.get(&key), Some(known) if known.port == entry.port) {
                 return;
             }
-            all.insert(record.key().to_owned(), entry.clone());
+            all.insert(key.clone(), entry.clone());
 
             let mut evicted = None;
             if all.len() > MAX_ENTRIES {
@@ -180,7 +213,7 @@ impl EndpointsState {
         };
 
         self.spare(&entry).await;
-        self.save_past(record.key(), Some(entry)).await;
+        self.save_past(&key, Some(entry)).await;
         if let Some(key) = evicted {
             self.save_past(&key, None).await;
         }
@@ -261,24 +294,63 @@ impl EndpointsState {
             .unwrap_or_default()
     }
 
-    /// Updates the entries of an attached container's predecessors: drops their addresses in its
-    /// subnets, and the user's choices if it is the same container.
-    pub(crate) async fn succeed(&self, record: &Record) {
-        let Some(labels) = &record.container.labels else {
-            return;
-        };
+    /// Returns whether addresses are kept for a service.
+    pub(crate) fn has_past(&self, service: &ComposeService) -> bool {
+        !self.past_addresses(|own| own == service).is_empty()
+    }
 
-        let name = name_of(&labels.workload);
+    /// Returns the IDs of the ended containers of some services, each with the addresses that are
+    /// kept for it.
+    pub(crate) fn past_addresses(
+        &self,
+        is_wanted: impl Fn(&ComposeService) -> bool,
+    ) -> Vec<(String, Vec<IpNetwork>)> {
+        let all = self.past.lock();
+
+        all.values()
+            .filter(|entry| entry.replica_of.as_ref().is_some_and(&is_wanted))
+            .filter(|entry| !entry.addresses.is_empty() && !entry.time_left().is_zero())
+            .map(|entry| {
+                let addresses = entry.addresses.iter().copied().map(IpNetwork::from);
+                (entry.id.clone(), addresses.collect())
+            })
+            .collect()
+    }
+
+    /// Releases the addresses of ended replicas, which the hold of an earlier daemon may have kept.
+    pub(crate) async fn release_past(&self) -> Result<(), Error> {
+        for (_, addresses) in self.past_addresses(|_| true) {
+            for cidr in ipv4(&addresses).collect::<Vec<_>>() {
+                self.release_unless_kept(cidr.addr, "").await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Updates the entries for an attached container: drops the addresses that it has, and those of
+    /// its predecessors in its subnets unless another replica may take them. Drops the user's
+    /// choices for it too.
+    pub(crate) async fn succeed(&self, record: &Record) {
+        let container = &record.container;
         let subnets: Vec<_> = ipv4(&record.networks()).map(Cidr::range).collect();
+        let is_replaced = |entry: &PastInterface| match entry.claim_of(container) {
+            Some(Kinship::Itself) => true,
+            Some(Kinship::Namesake) => entry.replica_of.is_none(),
+            Some(Kinship::Replica) | None => false,
+        };
+        let is_taken = |old: &Cidr| record.has_address(old.ip());
 
         self.change_past(
-            |entry| entry.name == name || entry.id == record.container.id,
+            |entry| is_replaced(entry) || entry.addresses.iter().any(is_taken),
             |entry| {
-                entry
-                    .addresses
-                    .retain(|old| subnets.iter().all(|subnet| !subnet.contains(old.addr)));
-                entry.port.clear();
-                if entry.id == record.container.id {
+                entry.addresses.retain(|old| !is_taken(old));
+                if is_replaced(entry) {
+                    entry
+                        .addresses
+                        .retain(|old| subnets.iter().all(|subnet| !subnet.contains(old.addr)));
+                    entry.port.clear();
+                }
+                if entry.id == container.id {
                     entry.chosen = UserChoices::default();
                 }
             },
@@ -288,58 +360,65 @@ impl EndpointsState {
 }
 
 impl Endpoints {
-    /// Returns the addresses in `subnet` of the container that `workload` replaces, starting with
-    /// that container's own address, which is released from its old owner. The addresses may have
-    /// been given to another container since.
-    ///
-    /// # Errors
-    /// If the kernel or the disk fails.
-    pub(crate) async fn inherited_addresses(
-        &self,
-        workload: &Workload,
-        subnet: Cidr,
-    ) -> Result<Vec<Address>, Error> {
-        let state = &self.0;
-        let name = name_of(workload);
+    /// Returns the ended containers whose addresses in `subnet` a new one may take. The last is its
+    /// best choice.
+    pub(crate) async fn predecessors(&self, record: &Record, subnet: Cidr) -> Vec<PastInterface> {
+        let (state, container) = (&self.0, &record.container);
+        let name = |container: &EndpointContainer| {
+            let labels = container.labels.as_ref()?;
+            Some(name_of(&labels.workload))
+        };
 
-        let predecessors = state.select(|other| {
-            let own = other.container.labels.as_ref().map(|own| &own.workload);
-            own.is_some_and(|own| (&own.name, &own.namespace) == (&name.0, &name.1))
-                && other.container.is_lost()
+        let wanted = name(container);
+        let unnoticed = state.select(|other| {
+            wanted.is_some() && name(&other.container) == wanted && other.container.is_lost()
         });
-        for ended in predecessors {
+        for ended in unnoticed {
             state.remember(&ended).await;
         }
 
-        let latest = state
-            .past
-            .lock()
+        let all = state.past.lock();
+        let mut found: Vec<_> = all
             .values()
-            .filter(|entry| entry.name == name)
-            .filter_map(|entry| Some((*entry.addresses_in(subnet).first()?, entry)))
-            .max_by_key(|(_, entry)| entry.ended)
-            .map(|(addr, entry)| (addr, entry.clone()));
-        let Some((addr, entry)) = latest else {
-            return Ok(Vec::new());
+            .filter(|entry| !entry.addresses_in(subnet).is_empty())
+            .filter(|entry| entry.claim_of(container).is_some())
+            .cloned()
+            .collect();
+        found.sort_by_key(|entry| (entry.claim_of(container), entry.ended));
+        found
+    }
+
+    /// Returns the addresses in `subnet` of an ended container, starting with the one that had its
+    /// names, which is released from its old owner. They may have been given to another container
+    /// since.
+    ///
+    /// # Errors
+    /// If the kernel or the disk fails.
+    pub(crate) async fn vacate(
+        &self,
+        entry: &PastInterface,
+        subnet: Cidr,
+    ) -> Result<Vec<Address>, Error> {
+        let (state, PastInterface { owner, port, .. }) = (&self.0, entry);
+        let all = entry.addresses_in(subnet);
+        let Some(&addr) = all.first() else {
+            return Ok(all);
         };
 
-        let all = entry.addresses_in(subnet);
-        let PastInterface { owner, port, .. } = entry;
-
-        // If the old owner is locked, it is being attached again or is the caller itself. Don't
-        // release its address then.
-        let Some(slot) = self.try_lock(&owner) else {
+        // Docker itself releases the addresses of its plugin. If the old owner is locked, it is
+        // being attached again or is the caller itself, so don't release its address either.
+        let Some(slot) = self.try_lock(owner).filter(|_| !entry.is_of_docker) else {
             return Ok(all);
         };
 
         for _ in 0..MAX_PORT_CHECKS {
-            let exists = !port.is_empty() && state.nl.find_link(&port).await?.is_some();
+            let exists = !port.is_empty() && state.nl.find_link(port).await?.is_some();
             let has_it = slot
                 .record()
                 .is_some_and(|record| ipv4(&record.networks()).any(|own| own.addr == addr));
             let is_in_use = exists || (has_it && slot.port().await?.is_some());
             if !is_in_use {
-                state.control.release(&owner, Some(addr)).await?;
+                state.control.release(owner, Some(addr)).await?;
                 return Ok(all);
             }
 
@@ -348,5 +427,51 @@ impl Endpoints {
 
         // Another container shares the network namespace, and still uses the address.
         Ok(Vec::new())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn container(id: &str, name: &str, service: Option<(&str, &str)>) -> EndpointContainer {
+        let mut container = EndpointContainer {
+            id: id.to_owned(),
+            name: name.to_owned(),
+            replica_of: service.map(|(project, name)| ComposeService {
+                project: project.to_owned(),
+                name: name.to_owned(),
+            }),
+            ..EndpointContainer::default()
+        };
+        container.set_no_labels();
+        container
+    }
+
+    #[test]
+    fn no_address_passes_to_another_service_or_project() {
+        let web = Some(("shop", "web"));
+        let ended = PastInterface::of(&Record {
+            container: container("a", "front", web),
+            ..Record::default()
+        });
+        let claim = |other: EndpointContainer| ended.as_ref()?.claim_of(&other);
+
+        for (other, expected) in [
+            (container("a", "renamed", web), Some(Kinship::Itself)),
+            (container("b", "front", web), Some(Kinship::Namesake)),
+            (container("b", "shop-web-2", web), Some(Kinship::Replica)),
+            (container("b", "front", Some(("shop", "db"))), None),
+            (container("b", "front", Some(("blog", "web"))), None),
+            (container("b", "front", None), None),
+        ] {
+            assert_eq!(claim(other.clone()), expected, "{other:?}");
+        }
+
+        let unlisted = EndpointContainer {
+            is_unlisted: true,
+            ..container("b", "front", web)
+        };
+        assert_eq!(claim(unlisted), None);
     }
 }

@@ -28,6 +28,7 @@ use weave_types::owner::OwnerId;
 use weave_types::sources::Sources;
 
 use crate::control::AddressLifetime;
+use crate::replicas::ComposeService;
 use crate::{ContainerFiles, Error, SavedNamespace};
 
 /// Minimum length of an ID prefix that is accepted as a name of its container.
@@ -66,9 +67,16 @@ pub struct Record {
     #[schema(value_type = Object)]
     pub chosen: UserChoices,
     /// Addresses of the container's predecessors, for clients that still use them, if Docker's plugin had already given it
-    /// another one. They are among `addresses`, but have no names, and are not on the interface.
+    /// another one. They are among `addresses`, but are not on the interface.
     #[schema(value_type = Vec<schema::Network>)]
     pub inherited: Vec<IpNetwork>,
+    /// The inherited address that has the container's names in place of its own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schema::Network>)]
+    pub lasting: Option<IpNetwork>,
+    /// Whether the container has yet to join its service, so that no client knows its own address.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_newcomer: bool,
 }
 
 /// Choices of the user for one container.
@@ -135,6 +143,12 @@ pub struct EndpointContainer {
     pub name: String,
     /// Further names that commands accept, such as the Compose service.
     pub aliases: Vec<String>,
+    /// Compose service that it is a replica of.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replica_of: Option<ComposeService>,
+    /// Whether a deployment keeps it out of that service.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unlisted: bool,
     /// Network namespace, if it is known.
     pub namespace: Option<SavedNamespace>,
     /// Name and labels in network policy, if they are known.
@@ -363,11 +377,60 @@ impl Record {
         }
     }
 
-    /// Returns the addresses that get the container's DNS names, which excludes inherited addresses.
-    pub(crate) fn named_addresses(&self) -> impl Iterator<Item = &Assigned> {
+    /// Returns whether the daemon knows which container has the interface.
+    pub(crate) fn is_described(&self) -> bool {
+        !self.container.id.is_empty()
+    }
+
+    pub(crate) fn has_address(&self, ip: IpAddr) -> bool {
+        self.addresses.iter().any(|own| own.cidr.ip() == ip)
+    }
+
+    /// Adds the address of a predecessor. A newcomer's names move to it.
+    pub(crate) fn inherit(&mut self, cidr: IpNetwork) {
+        let is_own = self.has_address(cidr.ip());
+        if std::mem::take(&mut self.is_newcomer) && !is_own {
+            self.lasting = Some(cidr);
+        }
+
+        if !is_own {
+            self.inherited.push(cidr);
+            self.assign(Assigned {
+                cidr,
+                allocated: true,
+            });
+        }
+    }
+
+    /// Returns the addresses of the interface itself.
+    pub(crate) fn own_addresses(&self) -> impl Iterator<Item = &Assigned> {
         self.addresses
             .iter()
             .filter(|own| !self.inherited.contains(&own.cidr))
+    }
+
+    pub(crate) fn own_ipv4(&self) -> Option<IpNetwork> {
+        let mut own = self.own_addresses().map(|own| own.cidr);
+        own.find(IpNetwork::is_ipv4)
+    }
+
+    /// Returns the addresses that get the container's DNS names.
+    pub fn named_addresses(&self) -> impl Iterator<Item = &Assigned> {
+        self.addresses.iter().filter(|own| match self.lasting {
+            Some(lasting) if own.cidr.is_ipv4() => own.cidr == lasting,
+            _ => !self.inherited.contains(&own.cidr),
+        })
+    }
+
+    /// Returns the IPv4 addresses that clients may have looked up, beginning with the named ones.
+    pub(crate) fn known_addresses(&self) -> Vec<IpNetwork> {
+        let named = self.named_addresses().map(|own| own.cidr);
+        let others = self.inherited.iter().copied();
+
+        named
+            .filter(|own| own.is_ipv4() && !self.is_newcomer)
+            .chain(others.filter(|former| Some(*former) != self.lasting))
+            .collect()
     }
 
     /// Returns the addresses that an entry of [`UserChoices::names`] resolves to.
@@ -446,6 +509,27 @@ mod tests {
 
         let again = Record::from_saved("abc", serde_json::to_value(&record).unwrap());
         assert_eq!(again.unwrap(), record);
+    }
+
+    #[test]
+    fn a_line_of_successors_passes_on_only_the_first_address() {
+        let address = |host: u8| format!("10.40.0.{host}/22").parse::<IpNetwork>().unwrap();
+        let mut known = vec![address(2)];
+
+        for host in [3, 4, 2, 5] {
+            let mut successor = Record {
+                is_newcomer: true,
+                ..Record::default()
+            };
+            successor.assign(Assigned::given(address(host)));
+            assert_eq!(successor.known_addresses(), []);
+
+            known.into_iter().for_each(|old| successor.inherit(old));
+            known = successor.known_addresses();
+            assert_eq!(known, [address(2)]);
+            assert_eq!(successor.addresses_at(None), [address(2).ip()]);
+            assert_eq!(successor.own_ipv4(), Some(address(host)));
+        }
     }
 
     #[test]

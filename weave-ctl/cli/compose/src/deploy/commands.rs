@@ -76,22 +76,7 @@ pub async fn up(target: &Target, up: &UpRequest) -> Outcome {
         return show(&mut reached, &request, &goal).await;
     }
 
-    let before: Vec<_> = reached
-        .snapshots
-        .iter()
-        .map(|snapshot| snapshot.survey.containers.clone())
-        .collect();
     let plan = execute(&mut reached, &request, &goal).await?;
-
-    for (server, clients) in report::stale_clients(&plan, &before, &reached.snapshots, |name| {
-        source.possible_clients_of(name)
-    }) {
-        note(&format!(
-            "NOTE: {server} has another address now. If one of {} looks its name up only once, as nginx does, run '{} restart SERVICE'.",
-            join(&clients, ", "),
-            target.project.command()
-        ));
-    }
 
     // The rest of the project may not be running.
     let subject = match up.services.as_slice() {

@@ -284,6 +284,14 @@ fn title(step: &Step, host: &str) -> (String, Prominence) {
         Step::Stop(services) => minor(&format!("Stopping {} on", some_of(services.iter()))),
         Step::Await(services) => minor(&format!("Waiting for {} on", some_of(services.keys()))),
         Step::Drain(_) => minor("Draining old containers on"),
+        Step::Hold(services) => minor(&format!(
+            "Holding connections to {} on",
+            some_of(services.keys())
+        )),
+        Step::HandOver(_) | Step::Inherit { .. } => {
+            minor("Passing addresses on to new containers on")
+        }
+        Step::Pause(_) => minor("Giving clients time to return, before the replica on"),
         Step::Remove(_) => minor("Removing old containers on"),
         Step::Stage { .. } => minor("Sending the release to"),
         Step::WriteFiles(_) | Step::RestoreSnapshot(_) => minor("Writing files on"),

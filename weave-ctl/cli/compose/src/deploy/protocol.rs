@@ -12,7 +12,7 @@ use weave_release::tree::ContentHash;
 use crate::{Failure, Outcome};
 
 /// Version of this protocol. Both ends must have the same.
-pub(super) const VERSION: u32 = 4;
+pub(super) const VERSION: u32 = 5;
 
 /// Result of a request, or the message for the user.
 pub(super) type Response<T> = Result<T, String>;

@@ -5,15 +5,13 @@ use std::path::PathBuf;
 
 use weave_client::output::{note, out};
 use weave_release::command::{CommandFailure, Fault};
-use weave_release::container::Container;
 use weave_release::ledger::Release;
 use weave_release::plan::{Plan, ServerSummary};
-use weave_release::snapshot::Snapshot;
 use weave_release::step::{Change, Reason, Step, Supply};
 use weave_release::tree::list_paths;
 
 use crate::Failure;
-use crate::project::{Services, join};
+use crate::project::join;
 
 /// Prints what will change on each server, and why.
 pub(super) fn show_plan(plan: &Plan, hosts: &[String], withheld: &BTreeSet<PathBuf>) {
@@ -172,66 +170,4 @@ pub(super) fn explain(failure: CommandFailure, hosts: &[String]) -> Failure {
             describe_faults(&faults, hosts)
         ),
     }
-}
-
-/// Returns the services that have lost an address, each with those of its possible clients that have
-/// been running since before that, and so may have cached it.
-pub(super) fn stale_clients(
-    plan: &Plan,
-    before: &[Vec<Container>],
-    after: &[Snapshot],
-    clients_of: impl Fn(&str) -> Services,
-) -> BTreeMap<String, Services> {
-    let running: Vec<&Container> = after
-        .iter()
-        .flat_map(|snapshot| &snapshot.survey.containers)
-        .filter(|container| container.state.is_running())
-        .collect();
-    let level = |name: &str| {
-        plan.summaries
-            .iter()
-            .filter_map(|summary| summary.services.get(name)?.level)
-            .max()
-    };
-    let mut stale = BTreeMap::new();
-
-    for (summary, containers) in plan.summaries.iter().zip(before) {
-        for old in containers.iter().filter(|container| {
-            container.state.is_running() && !keeps_addresses(summary, &container.service)
-        }) {
-            let name = &old.service;
-            let present: BTreeSet<&String> = running
-                .iter()
-                .filter(|new| new.service == *name)
-                .flat_map(|new| &new.addresses)
-                .collect();
-            if present.is_empty()
-                || old
-                    .addresses
-                    .iter()
-                    .all(|address| present.contains(address))
-            {
-                continue;
-            }
-
-            let mut clients = clients_of(name);
-            clients.retain(|client| {
-                running.iter().any(|container| container.service == *client)
-                    && level(client) < level(name).or(Some(0))
-            });
-            stale.extend((!clients.is_empty()).then(|| (name.clone(), clients)));
-        }
-    }
-
-    stale
-}
-
-/// A container that is recreated in place also answers at its predecessor's address.
-fn keeps_addresses(summary: &ServerSummary, name: &str) -> bool {
-    let service = summary.services.get(name);
-
-    !summary.replaces_networks
-        && service.is_none_or(|service| {
-            !service.starts_first && !matches!(service.change, Change::Scale | Change::Remove)
-        })
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
 use procfs::Current as _;
-use procfs::net::TcpState;
+use procfs::net::{TcpNetEntry, TcpState};
 use procfs::process::Process;
 use weave_docker::placement::{ONE_OFF_LABEL, REVISION_LABEL, SERVICE_LABEL, UNLISTED_SUFFIX};
 use weave_docker_client::containers::{
@@ -27,16 +27,21 @@ const NUMBER_LABEL: &str = "com.docker.compose.container-number";
 const ANONYMOUS_NAME_LENGTH: usize = 64;
 /// Start of the range from which the kernel chooses ports by default.
 const FIRST_EPHEMERAL_PORT: u16 = 32768;
+const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Container of a Compose service.
 #[derive(Clone, Debug)]
 pub(crate) struct ServiceContainer {
-    /// The planner's view of the container, so far without the ports on which it listens.
+    /// The planner's view of the container, so far without its addresses and the ports on which it listens.
     pub facts: Container,
     pub labels: BTreeMap<String, String>,
     pub mounts: Vec<Mount>,
     /// What the latest health check has printed.
     pub check_output: String,
+    /// Program and arguments of the health check.
+    pub check_command: Vec<String>,
+    /// Time between its stop signal and its being killed.
+    pub grace_period: Duration,
     pid: u32,
 }
 
@@ -51,13 +56,10 @@ impl ServiceContainer {
         let mut facts = self.facts.clone();
 
         if facts.state == ContainerState::Running
-            && let Ok(process) = Process::new(self.pid.cast_signed())
+            && let Some(sockets) = self.sockets()
         {
-            let sockets = [process.tcp(), process.tcp6()]
-                .into_iter()
-                .flatten()
-                .flatten();
             let addresses = sockets
+                .into_iter()
                 .filter(|socket| socket.state == TcpState::Listen)
                 .map(|socket| socket.local_address);
             let public = addresses.filter(|address| {
@@ -66,6 +68,37 @@ impl ServiceContainer {
             facts.listening = public.map(|address| address.port()).collect();
         }
         facts
+    }
+
+    /// Returns whether the container has accepted a connection that stopping it would cut, or `/proc`
+    /// doesn't tell.
+    pub fn may_have_clients(&self) -> bool {
+        let Some(sockets) = self.sockets() else {
+            return self.facts.state.is_running();
+        };
+
+        let (listeners, connections): (Vec<_>, Vec<_>) =
+            (sockets.iter()).partition(|socket| socket.state == TcpState::Listen);
+        connections.into_iter().any(|socket| {
+            let (local, remote) = (socket.local_address, socket.remote_address.ip());
+
+            // The last two states only remember a connection whose data has all arrived.
+            listeners
+                .iter()
+                .any(|own| own.local_address.port() == local.port())
+                && !remote.to_canonical().is_loopback()
+                && remote != local.ip()
+                && !matches!(socket.state, TcpState::FinWait2 | TcpState::TimeWait)
+        })
+    }
+
+    fn sockets(&self) -> Option<Vec<TcpNetEntry>> {
+        let process = Process::new(self.pid.cast_signed()).ok()?;
+
+        // The second file is missing if the kernel has no IPv6.
+        let mut sockets = process.tcp().ok()?;
+        sockets.extend(process.tcp6().into_iter().flatten());
+        Some(sockets)
     }
 
     fn of(details: ContainerDetails) -> Self {
@@ -97,13 +130,8 @@ impl ServiceContainer {
             listening: BTreeSet::new(),
             is_unlisted: details.name().ends_with(UNLISTED_SUFFIX),
             has_lost_files: false,
-            networks: endpoints
-                .clone()
-                .map(|endpoint| endpoint.network.clone())
-                .collect(),
-            addresses: endpoints
-                .filter_map(|endpoint| Some(endpoint.address?.to_string()))
-                .collect(),
+            networks: endpoints.map(|endpoint| endpoint.network.clone()).collect(),
+            addresses: BTreeSet::new(),
             host_ports: bindings
                 .filter_map(|binding| port_range(&binding.host_port))
                 .collect(),
@@ -114,6 +142,10 @@ impl ServiceContainer {
         Self {
             facts,
             check_output: last_check.map_or_else(String::new, |check| check.output.clone()),
+            check_command: check_command(&details.config),
+            grace_period: (details.config.stop_timeout).map_or(DEFAULT_GRACE_PERIOD, |seconds| {
+                Duration::from_secs(seconds.try_into().unwrap_or(u64::MAX))
+            }),
             pid: state.pid,
             labels: details.config.labels,
             mounts: details.mounts,
@@ -181,6 +213,22 @@ fn writable(mount: &Mount) -> Option<WritableMount> {
         }),
         Some(name) => Some(WritableMount::Volume(name.clone())),
         None => (mount.kind == MountKind::Bind).then(|| WritableMount::Path(mount.source.clone())),
+    }
+}
+
+fn check_command<L>(config: &api::ContainerConfig<L>) -> Vec<String> {
+    let test = config
+        .healthcheck
+        .as_ref()
+        .map(|check| check.test.as_slice());
+
+    match test {
+        Some([kind, command @ ..]) if kind == "CMD" => command.to_vec(),
+        Some([_, script @ ..]) if config.shell.is_empty() => {
+            [&["/bin/sh".to_owned(), "-c".to_owned()], script].concat()
+        }
+        Some([_, script @ ..]) => [&config.shell, script].concat(),
+        _ => Vec::new(),
     }
 }
 

@@ -13,17 +13,20 @@ use crate::ledger::{FORMER, ReleaseNumber};
 use crate::model::{FailureAction, UpdateOrder};
 use crate::share::{ServiceShare, Share};
 use crate::status::mismatch;
-use crate::step::{Change, ContainerIds, Reason};
+use crate::step::{Change, HoldMode, Reason};
 
 pub(super) struct ServiceChange<'a> {
     pub service: &'a ServiceShare,
     pub change: Change,
     pub reason: Reason,
     /// Containers that an interrupted command has left, and that go before anything else.
-    pub leftovers: ContainerIds,
+    pub leftovers: Vec<&'a Container>,
+    /// All other containers.
+    pub containers: Vec<&'a Container>,
     /// Containers that are not of the release.
     pub stale: Vec<&'a Container>,
     pub start: StartMode,
+    pub hold: Option<HoldMode>,
     pub expectation: Expectation,
     pub on_failure: FailureAction,
     /// Whether a container runs now.
@@ -161,14 +164,13 @@ impl<'a> Comparison<'a> {
                 revision: revision.filter(|_| self.number != FORMER),
                 ..self.expectation(name, service, change, &containers)
             },
-            leftovers: leftovers
-                .iter()
-                .map(|container| container.id.clone())
-                .collect(),
             lacks_image: self.direction == Direction::Undo
                 && matches!(change, Change::Create | Change::Update)
                 && self.server.id_of(&service.named_image()).is_none(),
             is_serving: containers.iter().any(|container| is_steady(container)),
+            hold: None,
+            leftovers,
+            containers,
             service,
             change,
             reason,

@@ -8,6 +8,7 @@
 //! | where data lies, and what keeps it safe | `holdings`, `data`, `losses`, `keeping` |
 //! | what a mount gets, and which files are written or deleted | `mounts`, `files` |
 //! | whether a service's containers change | `changes` |
+//! | whether clients wait, and where addresses go | `traffic` |
 //! | the order of the steps | `order`, `steps`, `rollout` |
 //! | what is recorded first, and what follows a failure | `safeguards` |
 
@@ -32,6 +33,7 @@ mod rollout;
 mod run;
 mod safeguards;
 mod steps;
+mod traffic;
 
 use std::collections::BTreeMap;
 

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use super::changes::ServiceChange;
 use crate::model::StartCondition;
-use crate::step::Change;
+use crate::step::{Change, HoldMode};
 
-/// Time for which a replica must have run before the next is interrupted. It shows that the first stays
-/// up, and gives clients time to learn that it is back.
+/// Time for which a replica must have run before the next is interrupted. It shows that the first stays up.
 const REPLICA_PAUSE: Duration = Duration::from_secs(5);
+/// Time for which clients may shun a replica that has refused them. nginx does so for ten seconds.
+const SHUNNING_TIME: Duration = Duration::from_secs(11);
 
 /// A service on the server with this index.
 pub(super) type Replica<'a> = (usize, &'a String);
@@ -21,6 +22,8 @@ pub(super) type Replica<'a> = (usize, &'a String);
 pub(super) struct Level<'a> {
     /// Replicas that must be ready before the level starts, and for how long.
     pub awaited: BTreeMap<Replica<'a>, Duration>,
+    /// Time for clients to return to them before the next replica refuses, and that replica's server.
+    pub pause: Option<(usize, Duration)>,
     pub started: Vec<Replica<'a>>,
 }
 
@@ -69,6 +72,7 @@ impl<'a, 'c> Schedule<'a, 'c> {
 
         let mut end = 0;
         let mut earlier = Vec::new();
+        let mut has_refused = false;
         for (server, own) in replicas {
             let mut level = own
                 .service
@@ -80,16 +84,17 @@ impl<'a, 'c> Schedule<'a, 'c> {
 
             if own.interrupts() {
                 level = level.max(end);
-                let pause = own
-                    .service
-                    .definition()
-                    .deploy
-                    .update_config
-                    .delay
-                    .unwrap_or(REPLICA_PAUSE);
+                let delay = own.service.definition().deploy.update_config.delay;
+                let pause = delay.unwrap_or(REPLICA_PAUSE);
                 self.level(level)
                     .awaited
                     .extend(earlier.iter().map(|other| ((*other, name), pause)));
+
+                let refuses = own.hold == Some(HoldMode::Refuse);
+                if refuses && has_refused && delay.is_none() {
+                    self.level(level).pause = Some((server, SHUNNING_TIME));
+                }
+                has_refused |= refuses;
             }
             if own.change != Change::Keep {
                 self.await_dependencies(own, level);

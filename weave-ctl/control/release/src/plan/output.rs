@@ -48,7 +48,4 @@ pub struct ServerSummary {
 pub struct ServiceSummary {
     pub change: Change,
     pub reason: Reason,
-    /// Place in the order in which services start; `None` if this one doesn't.
-    pub level: Option<usize>,
-    pub starts_first: bool,
 }

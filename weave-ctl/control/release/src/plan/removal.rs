@@ -30,8 +30,6 @@ pub(super) fn plan(context: &Context<'_>, removal: &Removal) -> Result<Plan, Ref
         let summary = ServiceSummary {
             change: Change::Remove,
             reason: Reason::Requested,
-            level: None,
-            starts_first: false,
         };
         let summaries: BTreeMap<_, _> = services
             .iter()

@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::changes::{Comparison, ServiceChange, StartMode, add_restarts};
+use super::changes::{Comparison, ServiceChange, add_restarts};
 use super::context::{Context, Server};
 use super::data::Direction;
 use super::files::FileUpdates;
 use super::images::Supplies;
 use super::mounts;
-use super::order::{self, Level};
+use super::order;
 use super::output::{Plan, ServerSummary, ServiceSummary};
 use super::steps::{self, ServerChanges};
+use super::traffic::Traffic;
 use crate::Services;
 use crate::container::Container;
 use crate::data::DataRecord;
@@ -87,12 +88,19 @@ impl Rollout<'_> {
         self.provide_images(&outdated, &mut supplies)?;
         let files = self.file_updates()?;
         let edited = self.edited_snapshots()?;
-        let changes = self.changes(&outdated, &files);
+        let mut changes = self.changes(&outdated, &files);
         self.check_trees(&changes)?;
         if context.has_questions() {
             return Ok(Plan::default());
         }
 
+        let traffic = Traffic {
+            servers: &context.servers,
+            shares: &self.destination.shares,
+            outdated: &outdated,
+            direction: self.direction,
+        };
+        let transfers = traffic.plan(&mut changes);
         let levels = order::levels(&changes);
 
         let mut servers = Vec::new();
@@ -120,13 +128,13 @@ impl Rollout<'_> {
         let mut plan = Plan {
             supplies: supplies.into_wave(),
             clean_up: context.clean(context.history),
-            summaries: servers.iter().map(|own| summarize(own, &levels)).collect(),
+            summaries: servers.iter().map(summarize).collect(),
             ..Plan::default()
         };
         self.note_crashes();
 
         if !self.is_settled(&servers) {
-            plan.waves = steps::waves(&mut servers, &levels);
+            plan.waves = steps::waves(&mut servers, &levels, &transfers);
             self.add_records(&mut plan, &changes);
             self.add_way_back(&mut plan, &changes);
         }
@@ -396,14 +404,14 @@ impl Rollout<'_> {
             && !history.is_down
             && history.data == self.holdings;
         let is_quiet = |own: &ServerChanges<'_>| {
-            let is_in_order = |container: &Container| {
-                own.services.get(&container.service).is_none_or(|change| {
-                    is_steady(container)
-                        && container.name
-                            == change
-                                .service
-                                .container_name(&self.context.request.project.name, container)
-                })
+            let is_in_order = |change: &ServiceChange<'_>| {
+                let project = &self.context.request.project.name;
+                let names =
+                    (change.service).container_names(project, change.containers.clone(), &[]);
+
+                change.change == Change::Keep
+                    && change.leftovers.is_empty()
+                    && (names.iter()).all(|(own, name)| is_steady(own) && own.name == *name)
             };
 
             own.server.ledger == *history
@@ -411,32 +419,22 @@ impl Rollout<'_> {
                 && own.files.is_empty()
                 && own.edited_snapshots.is_empty()
                 && own.leaving().next().is_none()
-                && own
-                    .services
-                    .values()
-                    .all(|change| change.change == Change::Keep && change.leftovers.is_empty())
-                && own.server.containers.iter().all(is_in_order)
+                && own.services.values().all(is_in_order)
         };
 
         is_recorded && self.preparation.is_empty() && servers.iter().all(is_quiet)
     }
 }
 
-fn summarize(own: &ServerChanges<'_>, levels: &[Level<'_>]) -> ServerSummary {
+fn summarize(own: &ServerChanges<'_>) -> ServerSummary {
     let mut services = BTreeMap::new();
 
     for (name, change) in own.services {
-        let level = levels
-            .iter()
-            .position(|level| level.started.contains(&(own.server.index, *name)));
-        let starts_first = matches!(change.start, StartMode::Beside(_));
         services.insert(
             (*name).clone(),
             ServiceSummary {
                 change: change.change,
                 reason: change.reason.clone(),
-                level,
-                starts_first,
             },
         );
     }
@@ -444,8 +442,6 @@ fn summarize(own: &ServerChanges<'_>, levels: &[Level<'_>]) -> ServerSummary {
         let summary = ServiceSummary {
             change: Change::Stop,
             reason: Reason::Abandoned,
-            level: None,
-            starts_first: false,
         };
         services.insert(name.clone(), summary);
     }
@@ -453,8 +449,6 @@ fn summarize(own: &ServerChanges<'_>, levels: &[Level<'_>]) -> ServerSummary {
         let summary = ServiceSummary {
             change: Change::Remove,
             reason: own.reason_to_leave(container),
-            level: None,
-            starts_first: false,
         };
         services.insert(container.service.clone(), summary);
     }

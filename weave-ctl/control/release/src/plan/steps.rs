@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::changes::{ServiceChange, StartMode};
 use super::context::Server;
 use super::order::{Level, Replica};
+use super::traffic::{self, Transfer, addresses_of};
 use crate::Services;
 use crate::container::Container;
 use crate::health::{Expectation, PROBATION};
@@ -13,7 +14,7 @@ use crate::manifest::FileChanges;
 use crate::model::FailureAction;
 use crate::share::Share;
 use crate::snapshot::NetworkQuery;
-use crate::step::{Action, Change, ContainerIds, Reason, Step, Wave};
+use crate::step::{Action, Change, ContainerIds, Hold, Reason, Step, Wave};
 use crate::tree::{ContentHash, is_within};
 
 /// All that changes on one server.
@@ -33,11 +34,15 @@ pub(super) struct ServerChanges<'a> {
 }
 
 /// Returns the waves that take the servers to their shares.
-pub(super) fn waves(servers: &mut [ServerChanges<'_>], levels: &[Level<'_>]) -> Vec<Wave> {
+pub(super) fn waves(
+    servers: &mut [ServerChanges<'_>],
+    levels: &[Level<'_>],
+    transfers: &[Transfer<'_>],
+) -> Vec<Wave> {
     let mut waves: Vec<Wave> = vec![
         servers
             .iter()
-            .flat_map(ServerChanges::stop_exclusive)
+            .flat_map(|own| own.stop_exclusive(transfers))
             .collect(),
         // A network must be gone from all servers before one creates it anew.
         servers.iter().flat_map(ServerChanges::clear).collect(),
@@ -53,7 +58,12 @@ pub(super) fn waves(servers: &mut [ServerChanges<'_>], levels: &[Level<'_>]) -> 
         // A replica must not be replaced after its twin has failed, however optional they are to others.
         let is_dependency =
             |name: &String| level.started.iter().all(|(_, started)| *started != name);
-        waves.push(await_ready(servers, awaited, is_dependency));
+        let ready = await_ready(servers, awaited, is_dependency);
+        if let Some((server, time)) = level.pause {
+            let pause = Action::new(server, Step::Pause(time), Reason::Bookkeeping);
+            waves.extend([ready.clone(), vec![pause]]);
+        }
+        waves.push(ready);
 
         let starts = servers.iter_mut().flat_map(|own| {
             let names = level
@@ -63,7 +73,20 @@ pub(super) fn waves(servers: &mut [ServerChanges<'_>], levels: &[Level<'_>]) -> 
             own.start(&names.map(|(_, name)| (*name).clone()).collect())
         });
         waves.push(starts.collect());
+
+        let is_due = |own: &&Transfer<'_>| level.started.contains(&(own.heir, own.service));
+        waves.extend(transfer(
+            servers,
+            &Vec::from_iter(transfers.iter().filter(is_due)),
+        ));
     }
+
+    let has_old_heir =
+        |own: &&Transfer<'_>| servers[own.heir].services[own.service].change == Change::Keep;
+    waves.extend(transfer(
+        servers,
+        &Vec::from_iter(transfers.iter().filter(has_old_heir)),
+    ));
 
     let replicas = |is_ailing: bool| {
         let all = servers.iter().flat_map(|own| {
@@ -87,6 +110,41 @@ pub(super) fn waves(servers: &mut [ServerChanges<'_>], levels: &[Level<'_>]) -> 
 
     waves.retain(|wave| !wave.is_empty());
     waves
+}
+
+/// Returns the waves that move addresses to other servers. An address can only be on one, so its
+/// connections wait from the moment that the heir is ready until the old container has ended.
+fn transfer(servers: &[ServerChanges<'_>], transfers: &[&Transfer<'_>]) -> [Wave; 4] {
+    let heirs = transfers
+        .iter()
+        .map(|own| ((own.heir, own.service), Duration::ZERO));
+    let (mut leaving, mut arriving, mut listing) = (Wave::new(), Wave::new(), Wave::new());
+
+    for own in transfers {
+        let (name, containers) = (own.service, own.containers.iter().copied());
+        let action = |server, step| Action::new(server, step, Reason::Moved);
+
+        if !own.is_exclusive {
+            let steps = [
+                Step::Hold([(name.clone(), Hold::UNTIL_RELEASED)].into()),
+                Step::Drain(ids(containers.clone())),
+                Step::Remove(ids(containers.clone())),
+            ];
+            leaving.extend(steps.map(|step| action(own.source, step)));
+        }
+        leaving.push(action(own.source, Step::Release([name.clone()].into())));
+
+        arriving.extend(servers[own.heir].inherit(name, containers, &Reason::Moved));
+        listing.push(action(own.heir, Step::List([name.clone()].into())));
+    }
+
+    // Going on after a failure would remove the only containers that work.
+    let ready = await_ready(servers, heirs, |_| false).into_iter();
+    let ready = ready.map(|action| Action {
+        on_failure: action.on_failure.min(FailureAction::Pause),
+        ..action
+    });
+    [ready.collect(), leaving, arriving, listing]
 }
 
 /// `is_dependency` says whether a service is only awaited for the sake of those that depend on it.
@@ -147,64 +205,88 @@ impl<'a> ServerChanges<'a> {
     }
 
     /// Returns the leaving services whose successors may need their data or their address. The others
-    /// go last, so that clients always find a replica.
+    /// go once their successors are ready, so that clients always find a replica.
     fn exclusive(&self) -> Services {
-        let exclusive = self.leaving().filter(|container| {
-            self.server.version_of(container).is_none_or(|version| {
-                let definition = version.definition();
-                definition.has_static_address()
-                    || (!definition.ignores_volumes()
-                        && self.server.places_of(container).next().is_some())
-            })
-        });
+        let exclusive = self
+            .leaving()
+            .filter(|container| traffic::is_exclusive(self.server, container));
 
         exclusive
             .map(|container| container.service.clone())
             .collect()
     }
 
-    /// Takes the containers that get requests out of their services.
-    fn drain<'c>(
+    /// Passes the addresses of some containers that are gone to their service.
+    fn inherit<'c>(
         &self,
-        containers: impl Iterator<Item = &'c Container>,
+        name: &str,
+        containers: impl IntoIterator<Item = &'c Container>,
         reason: &Reason,
     ) -> Option<Action> {
-        let listed =
-            ids(containers
-                .filter(|container| container.state.is_running() && !container.is_unlisted));
+        let addresses = Some(addresses_of(containers)).filter(|all| !all.is_empty())?;
+        let service = name.to_owned();
 
-        (!listed.is_empty()).then(|| self.action(Step::Drain(listed), reason))
+        // Undoing the release would not bring a lost address back.
+        let action = self.action(Step::Inherit { service, addresses }, reason);
+        Some(action.with(FailureAction::Continue))
     }
 
-    fn stop_exclusive(&self) -> Wave {
+    /// Holds back the connections of those of some services that need it.
+    fn hold(&self, names: &Services, reason: &Reason) -> Option<Action> {
+        let holds = names.iter().filter_map(|name| {
+            let own = &self.services[name];
+            let until = Some(own.expectation.clone());
+            Some((
+                name.clone(),
+                Hold {
+                    mode: own.hold?,
+                    until,
+                },
+            ))
+        });
+
+        let holds = BTreeMap::from_iter(holds);
+        (!holds.is_empty()).then(|| self.action(Step::Hold(holds), reason))
+    }
+
+    fn stop_exclusive(&self, transfers: &[Transfer<'_>]) -> Wave {
         let services = self.exclusive();
-        let containers = self
+        let Some(reason) = self
             .leaving()
-            .filter(|container| services.contains(&container.service));
-        let Some(reason) = containers
-            .clone()
-            .next()
+            .find(|container| services.contains(&container.service))
             .map(|container| self.reason_to_leave(container))
         else {
             return Wave::new();
         };
 
         let mut wave = vec![self.action(Step::Fence(services.clone()), &reason)];
-        wave.extend(self.drain(containers, &reason));
+        let moving = transfers
+            .iter()
+            .filter(|own| own.source == self.server.index && own.is_exclusive);
+        wave.extend(moving.map(|own| {
+            let holds = [(own.service.clone(), Hold::UNTIL_RELEASED)];
+            self.action(Step::Hold(holds.into()), &reason)
+        }));
         wave.push(self.action(Step::Stop(services), &reason));
         wave
     }
 
     fn clear(&self) -> Wave {
-        let leftovers: ContainerIds = self
+        let leftovers = self
             .services
             .values()
-            .flat_map(|own| own.leftovers.iter().cloned())
-            .collect();
+            .flat_map(|own| &own.leftovers)
+            .copied();
+        let running = ids(leftovers.clone().filter(|own| own.state.is_running()));
         let mut wave = Wave::new();
 
-        if !leftovers.is_empty() {
-            wave.push(self.action(Step::Remove(leftovers), &Reason::Interrupted));
+        // One that the interrupted command has started may already get the new connections.
+        if !running.is_empty() {
+            let steps = [Step::HandOver(running.clone()), Step::Drain(running)];
+            wave.extend(steps.map(|step| self.action(step, &Reason::Interrupted)));
+        }
+        if leftovers.clone().next().is_some() {
+            wave.push(self.action(Step::Remove(ids(leftovers)), &Reason::Interrupted));
         }
         if !self.abandoned_jobs.is_empty() {
             wave.push(self.action(Step::Stop(self.abandoned_jobs.clone()), &Reason::Abandoned));
@@ -245,7 +327,9 @@ impl<'a> ServerChanges<'a> {
         let mut wave = self.make_room(names);
 
         for (name, own) in changes().filter(|(_, own)| own.change == Change::Restart) {
-            wave.push(self.action(Step::Stop([name.clone()].into()), &own.reason));
+            let services = Services::from([name.clone()]);
+            wave.extend(self.hold(&services, &own.reason));
+            wave.push(self.action(Step::Stop(services), &own.reason));
         }
 
         // The old containers see the new files at once, so those come as late as possible.
@@ -274,6 +358,7 @@ impl<'a> ServerChanges<'a> {
             batch.0.insert(name.clone());
         }
         for ((_, recreates, on_failure), (services, reason)) in batches {
+            wave.extend(self.hold(&services, reason));
             wave.push(
                 self.action(
                     Step::Start {
@@ -286,8 +371,16 @@ impl<'a> ServerChanges<'a> {
             );
         }
 
-        for (name, own) in changes().filter(|(_, own)| own.start != StartMode::InPlace) {
-            wave.extend(self.switch_over(name, own));
+        for (name, own) in changes() {
+            if own.start != StartMode::InPlace {
+                wave.extend(self.switch_over(name, own));
+            }
+
+            // A successor takes one predecessor's addresses by itself, if that has ended first.
+            let has_fewer = own.containers.len() > own.service.definition().replicas();
+            if has_fewer || own.start != StartMode::InPlace {
+                wave.extend(self.inherit(name, own.containers.iter().copied(), &own.reason));
+            }
         }
 
         self.started.extend(names.iter().cloned());
@@ -362,28 +455,35 @@ impl<'a> ServerChanges<'a> {
                 ..own.expectation.clone()
             }));
         }
-        steps.push(Step::List([name.to_owned()].into()));
-        steps.push(awaiting(own.expectation.clone()));
+
+        // A service that moves here is listed once it has got its addresses.
+        let (stale, list) = (
+            ids(own.stale.iter().copied()),
+            Step::List([name.to_owned()].into()),
+        );
+        if !stale.is_empty() {
+            steps.extend([
+                Step::HandOver(stale.clone()),
+                list.clone(),
+                awaiting(own.expectation.clone()),
+                Step::Unlist(stale.clone()),
+                list,
+                Step::Drain(stale.clone()),
+                Step::Remove(stale),
+            ]);
+        }
 
         // Going on after a failure would remove the only containers that work.
         let on_failure = own.on_failure.min(FailureAction::Pause);
-        let mut wave: Wave = steps
+        steps
             .into_iter()
             .map(|step| self.action(step, &own.reason).with(on_failure))
-            .collect();
-
-        wave.extend(self.drain(own.stale.iter().copied(), &own.reason));
-        wave.push(self.action(Step::Remove(ids(own.stale.iter().copied())), &own.reason));
-        wave
+            .collect()
     }
 
     fn finish(&mut self) -> Wave {
-        let exclusive = self.exclusive();
-        let moved = self.leaving().filter(|container| {
-            !exclusive.contains(&container.service)
-                && self.reason_to_leave(container) == Reason::Moved
-        });
-        let mut wave = Wave::from_iter(self.drain(moved, &Reason::Moved));
+        let all = &self.server.services() | &self.networks.placed;
+        let mut wave = vec![self.action(Step::Release(all), &Reason::Bookkeeping)];
 
         if let Some(container) = self.leaving().next() {
             wave.push(self.action(

@@ -15,7 +15,7 @@ use weave_node_handle::NodeHandle;
 use weave_reconciler::HostHandle;
 use weave_services::{ServiceChange, Services};
 
-use super::{ApiRoutes, endpoints, networks, policy, rejected};
+use super::{ApiRoutes, endpoints, networks, policy, rejected, replicas};
 
 /// Parts of the daemon that change or inspect the host.
 #[derive(Clone)]
@@ -56,6 +56,11 @@ pub(crate) fn routes() -> ApiRoutes<Arc<HostApiState>> {
         .with(endpoints::attach)
         .with(endpoints::detach)
         .with(endpoints::name)
+        .with(replicas::list)
+        .with(replicas::hold)
+        .with(replicas::release)
+        .with(replicas::hand_over)
+        .with(replicas::inherit)
         .with(reconnect)
         .with_raw(endpoints::CNI, endpoints::describe_cni, endpoints::run_cni)
 }

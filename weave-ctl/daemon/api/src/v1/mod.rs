@@ -11,6 +11,7 @@ pub(crate) mod host;
 mod networks;
 mod openapi;
 mod policy;
+mod replicas;
 
 use std::time::Duration;
 

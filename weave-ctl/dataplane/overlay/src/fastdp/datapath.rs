@@ -360,6 +360,12 @@ impl Datapath {
     }
 
     fn write_config(&mut self) -> Result<(), DatapathError> {
+        // The entries may be those of an earlier daemon.
+        self.config.flags &= !Config::HANDS_OVER;
+        if self.has_handovers() {
+            self.config.flags |= Config::HANDS_OVER;
+        }
+
         Ok(self.maps.set_config(self.config)?)
     }
 

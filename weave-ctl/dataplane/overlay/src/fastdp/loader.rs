@@ -20,8 +20,8 @@ use weave_common::networks::{
     Gateway, MAX_GATEWAYS, MAX_MEMBERS, MAX_SUBNETS, NetworkId, NetworkMemberKey,
 };
 use weave_common::{
-    AddressOwnerEntry, Config, Counters, EVENT_RING_SIZE, FloodHops, Ipv6, MAP_VERSION, MAX_PEERS,
-    MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, PortSources, RefusedFrame,
+    AddressOwnerEntry, Config, Counters, EVENT_RING_SIZE, FloodHops, Handover, Ipv6, MAP_VERSION,
+    MAX_PEERS, MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, PortSources, RefusedFrame,
     VxlanSender,
 };
 use weave_embedded::{BPF_OBJECT, DEBUG_BPF_OBJECT, EmbeddedFile};
@@ -151,7 +151,7 @@ impl MapLayout {
 /// for a while, and IPv6 addresses need their own.
 const ENTRIES_PER_CONTAINER: u32 = 2;
 
-const MAPS: [MapLayout; 22] = [
+const MAPS: [MapLayout; 23] = [
     MapLayout::of::<u32, u64>("GENERATION", 1),
     MapLayout::of::<u32, u64>("LEASE", 1),
     MapLayout::of::<u32, Config>("CONFIG", 1),
@@ -163,6 +163,7 @@ const MAPS: [MapLayout; 22] = [
     MapLayout::of::<u32, PortSources>("SOURCES", MAX_SOURCES),
     MapLayout::of::<u32, RefusedFrame>("REFUSED", MAX_SOURCES),
     MapLayout::of::<u32, [[u8; 6]; 2]>("SUBSTITUTES", MAX_SOURCES),
+    MapLayout::of::<Ipv6, Handover>("HANDOVERS", MAX_SOURCES),
     MapLayout::of::<u32, u32>("LIMITED", MAX_SOURCES),
     MapLayout::of::<Key<Ipv6>, NetworkId>("SUBNETS", MAX_SUBNETS),
     MapLayout::of::<NetworkMemberKey, u32>("MEMBERS", MAX_MEMBERS),

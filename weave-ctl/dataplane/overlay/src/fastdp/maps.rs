@@ -13,8 +13,9 @@ use weave_common::allowed::{self, MAX_PREFIXES};
 use weave_common::multicast::GroupListenerKey;
 use weave_common::networks::{DEFAULT, Gateway, NOBODY, NetworkId, NetworkMemberKey};
 use weave_common::{
-    AddressOwnerEntry, Config, Counters, FloodHops, Ipv6, MAX_LOCAL_IPS, MAX_PEERS, MAX_SOURCES,
-    MacEntry, MacKey, NeighbourTraffic, NextHop, PortSources, RefusedFrame, VxlanSender,
+    AddressOwnerEntry, Config, Counters, FloodHops, Handover, Ipv6, MAX_LOCAL_IPS, MAX_PEERS,
+    MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, PortSources, RefusedFrame,
+    VxlanSender,
 };
 
 use super::allowed::Prefixes;
@@ -50,7 +51,8 @@ pub struct FastPathMaps {
     /// For each port, the MAC address that the user chose and the address that replaces it on the
     /// bridge.
     pub(super) substitutes: MirroredMap<u32, [[u8; 6]; 2]>,
-    /// Ports with a bandwidth limit.
+    pub(super) handovers: MirroredMap<Ipv6, Handover>,
+    /// Ports that the fast path must not bypass.
     pub(super) limited: MirroredMap<u32, u32>,
     subnets: MirroredTrie<Ipv6, NetworkId>,
     members: MirroredMap<NetworkMemberKey, u32>,
@@ -145,6 +147,7 @@ impl FastPathMaps {
             sources: MirroredMap::open(bpf_dir, "SOURCES")?,
             refused: BpfHashMap::open(bpf_dir, "REFUSED")?,
             substitutes: MirroredMap::open(bpf_dir, "SUBSTITUTES")?,
+            handovers: MirroredMap::open(bpf_dir, "HANDOVERS")?,
             limited: MirroredMap::open(bpf_dir, "LIMITED")?,
             subnets,
             members: MirroredMap::open(bpf_dir, "MEMBERS")?,
@@ -434,7 +437,7 @@ let _ = wanted
 
     /// Repairs entries that another process has changed, deleted or added. Returns the number of
     /// repaired entries by map.
-    pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 13], MapsError> {
+    pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 14], MapsError> {
         self.change(|maps| {
             if let Some(config) = maps.written_config
                 && maps.is_config_changed()?
@@ -450,6 +453,7 @@ let _ = wanted
                 ("SENDERS", maps.senders.take_repaired()?),
                 ("SOURCES", maps.sources.take_repaired()?),
                 ("SUBSTITUTES", maps.substitutes.take_repaired()?),
+                ("HANDOVERS", maps.handovers.take_repaired()?),
                 ("LIMITED", maps.limited.take_repaired()?),
                 ("SUBNETS", usize::from(maps.subnets.repair()?)),
                 ("MEMBERS", maps.members.take_repaired()?),

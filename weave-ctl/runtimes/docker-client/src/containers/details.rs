@@ -139,6 +139,9 @@ pub struct ContainerConfig<L> {
     #[serde(default, deserialize_with = "nullable")]
     pub exposed_ports: BTreeMap<String, IgnoredAny>,
     pub healthcheck: Option<HealthCheck>,
+    /// Program and arguments that run the script of a health check; empty for `/bin/sh -c`.
+    #[serde(default, deserialize_with = "nullable")]
+    pub shell: Vec<String>,
 }
 
 /// String or list of strings. Old images have the former as their entrypoint.

@@ -256,6 +256,13 @@ impl StartJob {
         // the container's first process right after the adoption.
         self.correct_hosts();
 
+        // A container with a static address would otherwise refuse its clients until it is described.
+        if let Some(ns) = self.mounted_namespace()?
+            && let Err(error) = self.host.endpoints.hold_starting(&container, &ns).await
+        {
+            tracing::warn!(%error, "cannot hold the connections of a starting container");
+        }
+
         self.adoption()?.adopt(container).await
     }
 

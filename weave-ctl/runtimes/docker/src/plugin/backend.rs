@@ -259,8 +259,7 @@ impl PluginBackend for Endpoints {
     async fn release(&self, addr: Address) -> Result<(), PluginRefusal> {
         self.refute_docker_address(Ipv4Addr::from(addr).into())
             .await?;
-        let released = self.control().release_anonymous(addr);
-        Ok(released.await.map_err(Error::from)?)
+        Ok(self.release_for_docker(addr).await?)
     }
 
     async fn create_port(

@@ -11,7 +11,7 @@ use weave_types::address::{Address, Cidr, IpNetwork, ipv4};
 use weave_types::network::NetworkName;
 
 use super::{AttachTransaction, InterfaceRequest, WantedAddress};
-use crate::control::AddressPreference;
+use crate::control::{ANONYMOUS, AddressLifetime, AddressPreference};
 use crate::{Assigned, Endpoints, Error, Record, Runtime, check_network};
 
 impl AttachTransaction {
@@ -50,16 +50,14 @@ impl AttachTransaction {
 
         // Docker identifies the container only after its plugin has allocated an address, so the
         // predecessor's addresses can only be added now.
-        let is_described_now = self
-            .before
-            .as_ref()
-            .is_none_or(|before| before.container.id.is_empty());
-        if record.runtime == Runtime::Plugin
-            && is_described_now
-            && !record.container.has_fixed_address
-        {
+        if self.is_described_now(record) && !record.container.has_fixed_address {
+            record.is_newcomer = true;
             self.inherit_second(record).await?;
         }
+        if let Some(address) = request.inherits {
+            self.inherit_requested(record, address).await?;
+        }
+        record.is_newcomer &= record.container.is_unlisted;
 
         if record.addresses.is_empty() && self.port.is_none() && record.runtime != Runtime::Plugin {
             return Err(NetError::NotAttached.into());
@@ -192,41 +190,98 @@ impl AttachTransaction {
         self.assign(record, taken, Some(name))
     }
 
-    /// Returns the addresses in `subnet` that belonged to the container which this one replaces.
-    async fn inherited(&self, record: &Record, subnet: Cidr) -> Result<Vec<Address>, Error> {
+    /// Returns the address in `subnet` of the container that this one replaces.
+    async fn inherited(&self, record: &Record, subnet: Cidr) -> Result<Option<Address>, Error> {
         let endpoints = Endpoints(self.slot.state.clone());
-        match &record.container.labels {
-            Some(labels) => {
-                endpoints
-                    .inherited_addresses(&labels.workload, subnet)
-                    .await
-            }
-            None => Ok(Vec::new()),
-        }
+        let Some(past) = endpoints.predecessors(record, subnet).await.pop() else {
+            return Ok(None);
+        };
+
+        Ok(endpoints.vacate(&past, subnet).await?.first().copied())
     }
 
     /// Adds the addresses of the container's predecessor to an interface of Docker's plugin,
     /// alongside the one that Docker has assigned.
     async fn inherit_second(&self, record: &mut Record) -> Result<(), Error> {
+        let endpoints = Endpoints(self.slot.state.clone());
         let Some(own) = ipv4(&record.networks()).next() else {
             return Ok(());
         };
 
-        for addr in self.inherited(record, own.network()).await? {
-            let node = &self.slot.state.control.node;
-            let cidr = Cidr { addr, ..own };
-            if addr != own.addr && node.take_free(cidr).await? {
-                self.second.lock().push(addr);
-                record.inherited.push(cidr.into());
-                record.assign(Assigned {
-                    cidr: cidr.into(),
-                    allocated: true,
-                });
-                record.note_networks(&node.networks());
+        let mut predecessors = endpoints.predecessors(record, own.network()).await;
+        while record.is_newcomer
+            && let Some(past) = predecessors.pop()
+        {
+            for addr in endpoints.vacate(&past, own.network()).await? {
+                let cidr = Cidr { addr, ..own };
+                if addr == own.addr || self.take_vacant(record, cidr).await? {
+                    self.add_inherited(record, cidr.into());
+                }
             }
         }
 
         Ok(())
+    }
+
+    /// Adds an address that a container of the same service has, or that is free on any host.
+    async fn inherit_requested(
+        &self,
+        record: &mut Record,
+        address: IpNetwork,
+    ) -> Result<(), Error> {
+        let state = &self.slot.state;
+        let own = ipv4(&record.networks()).next();
+        let Some((own, wanted)) = own.zip(ipv4(&[address]).next()) else {
+            return Err(NetError::NotAttached.into());
+        };
+        let cidr = Cidr {
+            addr: wanted.addr,
+            ..own
+        };
+
+        let sharers = state.select(|other| {
+            other.container.replica_of == record.container.replica_of
+                && other.has_address(address.ip())
+        });
+        if sharers.is_empty() && !self.take_vacant(record, cidr).await? {
+            // The allocator would grant a second claim for an address that Docker has.
+            let owned = state.control.lookup(&address.ip().to_string()).await?;
+            if !owned.is_empty() {
+                return Err(Error::NotVacant(address.ip()));
+            }
+
+            let owner = ANONYMOUS.into();
+            let claim = state.claim(&owner, cidr.into(), AddressLifetime::UntilReleased);
+            claim.await?;
+            self.second.lock().push(cidr.addr);
+        }
+
+        state.control.node.mark_yielding(cidr.addr).await?;
+        self.add_inherited(record, cidr.into());
+        Ok(())
+    }
+
+    /// Takes an address that is free on this host, or that the hold of the container's service keeps.
+    async fn take_vacant(&self, record: &Record, cidr: Cidr) -> Result<bool, Error> {
+        let state = &self.slot.state;
+        let holder = state.holder_of(cidr.ip());
+
+        let is_taken = if holder.is_none() {
+            state.control.node.take_free(cidr).await?
+        } else if holder == record.container.replica_of && !state.is_attached(cidr.ip()).await? {
+            state.control.node.mark_yielding(cidr.addr).await?;
+            true
+        } else {
+            false
+        };
+
+        self.second.lock().extend(is_taken.then_some(cidr.addr));
+        Ok(is_taken)
+    }
+
+    fn add_inherited(&self, record: &mut Record, address: IpNetwork) {
+        record.inherit(address);
+        record.note_networks(&self.slot.state.control.node.networks());
     }
 
     /// Claims or allocates one address. An earlier address of the container is preferred to a new
@@ -273,7 +328,7 @@ impl AttachTransaction {
                 let preferred = if is_owner {
                     None
                 } else {
-                    self.inherited(record, subnet).await?.first().copied()
+                    self.inherited(record, subnet).await?
                 };
                 let allocated = state
                     .control

@@ -3,10 +3,8 @@
 //! Each way of plugging in an interface leaves a new port down, and goes through `admit`. That asks
 //! the owner of the ports (`weave-ports`), which opens the port once its rules are in force.
 
-use std::net::IpAddr;
-
 use weave_container_net::attach::{self, AttachRequest};
-use weave_container_net::{docker_veth, former_addresses, plugin_pair};
+use weave_container_net::{docker_veth, plugin_pair};
 use weave_host_net::identity::PortIdentity;
 use weave_host_net::marks::DeviceMark;
 use weave_host_net::weave_link::WeaveLink;
@@ -22,7 +20,7 @@ use weave_types::name::local_unicast;
 use crate::{EndpointsState, Error, Record, Runtime};
 
 impl EndpointsState {
-    pub(super) fn attach_request<'a>(
+    pub(crate) fn attach_request<'a>(
         &'a self,
         record: &'a Record,
         ns: &'a Netns,
@@ -31,7 +29,7 @@ impl EndpointsState {
             ns,
             port: &record.port,
             interface: record.interface.clone(),
-            addrs: record.named_addresses().map(|own| own.cidr).collect(),
+            addrs: record.own_addresses().map(|own| own.cidr).collect(),
             has_ipv6: !record.container.has_ipv6_off,
             bridge: &self.settings.bridge,
             multicast_route: record.options.multicast_route,
@@ -80,8 +78,7 @@ impl EndpointsState {
             pair.configure().await?;
         }
 
-        let former: Vec<IpAddr> = record.inherited.iter().map(IpNetwork::ip).collect();
-        former_addresses::allow(&self.nl, &record.port, &former).await?;
+        self.allow_former(record).await?;
         let warnings = self.enforce(record, Some(ns)).await?;
 
         // Docker asks for the addresses before it names the container, and turns IPv6 on for them.
@@ -90,7 +87,7 @@ impl EndpointsState {
         }
 
         plugin_pair::set_up(ns, port, self.ipv6_range_of(record)).await?;
-        former_addresses::add(ns, port, &former).await?;
+        self.add_former(record, ns).await?;
 
         Ok(warnings)
     }

@@ -12,7 +12,9 @@ use super::context::Agent;
 use super::model::render;
 use super::process::{docker, run};
 use super::store::INSTALLED;
-use super::{blobs, containers, former, garbage, images, live, networks, snapshots, waiting};
+use super::{
+    blobs, containers, former, garbage, images, live, networks, snapshots, traffic, waiting,
+};
 use crate::Outcome;
 use crate::project::{Services, quoted};
 
@@ -60,8 +62,18 @@ pub(super) async fn apply(agent: &Agent<'_>, step: Step) -> Outcome {
         Step::Await(expectations) => waiting::await_ready(agent, &expectations).await,
         Step::List(services) => containers::list(agent, &services).await,
         Step::Rename { id, name } => containers::rename(&id, &name).await,
-        Step::Drain(ids) => containers::drain(agent, &ids).await,
+        Step::Unlist(ids) => containers::unlist_all(agent, &ids).await,
         Step::Remove(ids) => containers::remove(agent, &ids).await,
+
+        Step::Hold(holds) => traffic::hold(agent, holds).await,
+        Step::Release(services) => agent.keeper.release(&services).await,
+        Step::HandOver(ids) => traffic::hand_over(agent, &ids).await,
+        Step::Drain(ids) => traffic::drain(agent, &ids).await,
+        Step::Inherit { service, addresses } => traffic::inherit(agent, &service, addresses).await,
+        Step::Pause(time) => {
+            tokio::time::sleep(time).await;
+            Ok(())
+        }
 
         Step::Finish {
             networks,

@@ -1,7 +1,5 @@
 //! Starts, stops, renames and removes the project's containers.
 
-use std::time::Duration;
-
 use tokio::process::Command;
 use weave_docker::placement::UNLISTED_SUFFIX;
 use weave_release::container::{Container, ContainerState};
@@ -13,10 +11,6 @@ use super::context::Agent;
 use super::process::{compose_without_model, docker, run};
 use crate::project::{Services, unescape};
 use crate::{Failure, Outcome, engine};
-
-/// Time in which the clients on all servers learn that a container has left its service, and finish
-/// their requests to it.
-const DRAIN_TIME: Duration = Duration::from_secs(3);
 
 pub(super) async fn select(
     agent: &Agent<'_>,
@@ -37,24 +31,26 @@ async fn installed(
     services: &Services,
 ) -> Result<Vec<(Container, String)>, Failure> {
     let share = agent.store.installed()?;
-    let containers = engine::containers_of(agent.project, |name| services.contains(name))
-        .await?
-        .into_iter();
+    let containers = engine::containers_of(agent.project, |name| services.contains(name)).await?;
+    let mut named = Vec::new();
 
-    let named = containers
-        .map(|container| container.facts)
-        .filter_map(|container| {
-            let name = share
-                .services
-                .get(&container.service)?
-                .container_name(agent.project, &container);
+    for (name, service) in (share.services.iter()).filter(|(name, _)| services.contains(*name)) {
+        let revision = share.revision(name);
+        let all = containers.iter().map(|container| &container.facts);
+        let all = all.filter(|container| container.service == *name);
 
-            // What ran before the first release has no revision, and only gets its name back.
-            let is_installed = container.revision == share.revision(&container.service)
-                || (container.revision.is_none() && container.is_unlisted);
-            is_installed.then_some((container, name))
+        // What ran before the first release has no revision, and only gets its name back.
+        let has_release = all
+            .clone()
+            .any(|own| own.revision == revision && !own.is_unlisted);
+        let (own, others): (Vec<_>, Vec<_>) = all.partition(|own| {
+            own.revision == revision || (!has_release && own.revision.is_none() && own.is_unlisted)
         });
-    Ok(named.collect())
+
+        let names = service.container_names(agent.project, own, &others);
+        named.extend(names.into_iter().map(|(own, name)| (own.clone(), name)));
+    }
+    Ok(named)
 }
 
 /// Returns a Compose command for some services, or else for all. Without a model that has them, Compose
@@ -100,13 +96,11 @@ pub(super) async fn start(agent: &Agent<'_>, services: &Services, recreates: boo
     if recreates {
         let shares = agent.store.all_shares()?;
         let containers = engine::containers_of(agent.project, |name| services.contains(name));
-        let with_hooks: Vec<Container> = containers
-            .await?
-            .into_iter()
-            .map(|container| container.facts)
-            .filter(|container| !pending_hooks(&shares, container).is_empty())
-            .collect();
-        stop(agent, &with_hooks).await?;
+        let mut containers = Vec::from_iter(containers.await?.into_iter().map(|own| own.facts));
+        free_usual_names(agent.project, &mut containers).await?;
+
+        containers.retain(|container| !pending_hooks(&shares, container).is_empty());
+        stop(agent, &containers).await?;
     }
 
     compose_up(
@@ -123,7 +117,24 @@ pub(super) async fn start(agent: &Agent<'_>, services: &Services, recreates: boo
     )
     .await?;
 
+    agent.keeper.note_started(services).await;
     list(agent, services).await
+}
+
+/// Compose names a successor after its number, so no other container may have that name.
+async fn free_usual_names(project: &str, containers: &mut [Container]) -> Outcome {
+    let usual = |own: &Container| format!("{project}-{}-{}", own.service, own.number);
+
+    // The number in a name is never higher than the container's own.
+    containers.sort_by_key(|container| std::cmp::Reverse(container.number));
+    for container in &*containers {
+        let is_in_the_way =
+            |other: &Container| other.number != container.number && usual(other) == container.name;
+        if containers.iter().any(is_in_the_way) {
+            rename(&container.id, &usual(container)).await?;
+        }
+    }
+    Ok(())
 }
 
 pub(super) async fn start_beside(agent: &Agent<'_>, service: String, total: usize) -> Outcome {
@@ -169,12 +180,10 @@ async fn unlist(container: &Container) -> Outcome {
     .await
 }
 
-pub(super) async fn drain(agent: &Agent<'_>, ids: &ContainerIds) -> Outcome {
+pub(super) async fn unlist_all(agent: &Agent<'_>, ids: &ContainerIds) -> Outcome {
     for container in select(agent, |container| ids.contains(&container.id)).await? {
         unlist(&container).await?;
     }
-
-    tokio::time::sleep(DRAIN_TIME).await;
     Ok(())
 }
 

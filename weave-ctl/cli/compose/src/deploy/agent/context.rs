@@ -1,5 +1,5 @@
-//! What all parts of an agent share. It remembers nothing from one step to the next: the store and the
-//! engine do.
+//! What all parts of an agent share. Apart from its holds, it remembers nothing from one step to the
+//! next: the store and the engine do.
 
 use std::path::{Path, PathBuf};
 
@@ -11,6 +11,7 @@ use weave_release::share::Share;
 
 use super::process::{compose_with_model, find_compose};
 use super::store::Store;
+use super::traffic::Keeper;
 use crate::deploy::link::Reporter;
 use crate::deploy::protocol::Report;
 use crate::engine;
@@ -26,6 +27,7 @@ pub(super) const COMPOSE_DIRECTORY_LABEL: &str = "com.docker.compose.project.wor
 pub(super) struct Agent<'a> {
     pub project: &'a str,
     pub env: &'a Env,
+    pub keeper: &'a Keeper<'a>,
     pub store: Store,
     /// The server's key in `x-weave.hosts`.
     pub host: String,
@@ -38,12 +40,14 @@ impl<'a> Agent<'a> {
     pub fn new(
         project: &'a str,
         env: &'a Env,
+        keeper: &'a Keeper<'a>,
         host: String,
         reporter: Reporter,
     ) -> Result<Self, Failure> {
         Ok(Self {
             project,
             env,
+            keeper,
             store: Store::of(project)?,
             host,
             reporter,

@@ -21,6 +21,7 @@ mod process;
 mod snapshots;
 mod store;
 mod survey;
+mod traffic;
 mod waiting;
 
 use std::fs::File;
@@ -33,6 +34,7 @@ use weave_release::step::Step;
 
 use self::context::Agent;
 pub use self::garbage::forget_secrets;
+use self::traffic::Keeper;
 use super::frames::{Frame, GREETING};
 use super::link::Link;
 use super::protocol::{LockMode, Opening, Request, Response, VERSION};
@@ -59,13 +61,26 @@ pub async fn serve(project: &str, command: Option<&str>, env: &Env) -> Outcome {
         ))
     });
     let mut link = link.map_err(Failure::error)?;
+    let keeper = Keeper::new(project, env);
     let mut session = Session {
         project,
         env,
+        keeper: &keeper,
         agent: None,
         lock: None,
     };
 
+    let served = tokio::select! {
+        served = serve_requests(&mut session, &mut link) => served,
+        never = keeper.run() => match never {},
+    };
+
+    // Otherwise the leases run out. The next command must not get the lock before this.
+    let _released = tokio::time::timeout(TIME_TO_FINISH, keeper.release_all()).await;
+    served
+}
+
+async fn serve_requests(session: &mut Session<'_>, link: &mut Link) -> Outcome {
     // Any other frame is data that a failed request has left unread.
     while let Some(frame) = link.receive().await {
         let Frame::Message(json) = frame else {
@@ -73,8 +88,7 @@ pub async fn serve(project: &str, command: Option<&str>, env: &Env) -> Outcome {
         };
         let request = serde_json::from_slice(&json).ok();
 
-        let may_finish =
-            matches!(&request, Some(Request::Apply(step)) if !matches!(**step, Step::Await(_)));
+        let may_finish = matches!(&request, Some(Request::Apply(step)) if !matches!(**step, Step::Await(_) | Step::Drain(_) | Step::Pause(_)));
         let closed = link.closed();
         let abandoned = async {
             closed.await;
@@ -88,7 +102,7 @@ pub async fn serve(project: &str, command: Option<&str>, env: &Env) -> Outcome {
 
         let response = tokio::select! {
             biased;
-            response = session.handle(request, &mut link) => response?,
+            response = session.handle(request, link) => response?,
             () = abandoned => break,
         };
         if !link.send(response).await {
@@ -102,6 +116,7 @@ pub async fn serve(project: &str, command: Option<&str>, env: &Env) -> Outcome {
 struct Session<'a> {
     project: &'a str,
     env: &'a Env,
+    keeper: &'a Keeper<'a>,
     /// `None` until the deploying machine has said which server this is.
     agent: Option<Agent<'a>>,
     lock: Option<File>,
@@ -132,7 +147,11 @@ impl Session<'_> {
         };
 
         match request {
-            Request::Open { .. } | Request::Unlock => reply(Ok(self.lock.take().map(drop))),
+            Request::Open { .. } | Request::Unlock => {
+                let released = self.keeper.release_all().await;
+                self.lock = None;
+                reply(released)
+            }
             Request::Survey => reply(survey::survey(agent).await),
             Request::Inspect(query) => reply(findings::answer(agent, *query).await),
             Request::Stash(variables) => reply(command::stash(self.project, &variables)),
@@ -169,6 +188,7 @@ impl Session<'_> {
         let agent = self.agent.insert(Agent::new(
             self.project,
             self.env,
+            self.keeper,
             host,
             link.reporter.clone(),
         )?);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_api_types::Report;
+use weave_endpoints::replicas::Replicas;
 use weave_release::container::Container;
 use weave_release::data::MachineId;
 use weave_release::ledger::Ledger;
@@ -18,8 +19,18 @@ use crate::{Failure, host_networks};
 const SPACE_TO_GO_BACK: u64 = 64 << 10;
 
 pub(super) async fn survey(agent: &Agent<'_>) -> Result<Survey, Failure> {
-    let (report, containers, architecture) = tokio::join!(
-        host_networks::report(agent.env),
+    let ask_daemon = async {
+        let report = host_networks::report(agent.env).await?;
+        let is_allowed = !agent.env.client().is_read_only();
+        let known = if is_allowed {
+            agent.keeper.addresses().await?
+        } else {
+            Replicas::default()
+        };
+        Ok::<_, Failure>((report, known))
+    };
+    let (answers, containers, architecture) = tokio::join!(
+        ask_daemon,
         engine::containers(agent.project),
         engine::architecture()
     );
@@ -28,10 +39,11 @@ pub(super) async fn survey(agent: &Agent<'_>) -> Result<Survey, Failure> {
     let shares = agent.store.releases()?;
 
     // Logs and `down` work without the daemon.
-    let (machine, mut cluster) = match report {
-        Ok(report) => (
+    let (machine, mut cluster, known) = match answers {
+        Ok((report, known)) => (
             MachineId(report.router.name.clone()),
             cluster_view(&report, agent.project),
+            known,
         ),
         Err(failure) => (
             machine_on_record(&ledger, &agent.host),
@@ -39,6 +51,7 @@ pub(super) async fn survey(agent: &Agent<'_>) -> Result<Survey, Failure> {
                 problem: Some(failure.text),
                 ..ClusterView::default()
             },
+            Replicas::default(),
         ),
     };
     if agent.env.client().is_read_only() {
@@ -51,7 +64,7 @@ pub(super) async fn survey(agent: &Agent<'_>) -> Result<Survey, Failure> {
     Ok(Survey {
         containers: containers
             .iter()
-            .map(|container| describe(agent, container))
+            .map(|container| describe(agent, container, &known))
             .collect(),
         directories: agent.directories().await?.clone(),
         edited_snapshots: snapshots::edited(&agent.store, shares.values().flat_map(Share::trees))?,
@@ -65,7 +78,7 @@ pub(super) async fn survey(agent: &Agent<'_>) -> Result<Survey, Failure> {
     })
 }
 
-fn describe(agent: &Agent<'_>, container: &ServiceContainer) -> Container {
+fn describe(agent: &Agent<'_>, container: &ServiceContainer, known: &Replicas) -> Container {
     let snapshots = agent.store.root.join("snapshots");
     let mut sources = container
         .mounts
@@ -73,7 +86,10 @@ fn describe(agent: &Agent<'_>, container: &ServiceContainer) -> Container {
         .map(|mount| &mount.source)
         .filter(|source| source.starts_with(&snapshots));
 
+    let addresses = known.addresses.get(&container.facts.id);
+
     Container {
+        addresses: addresses.into_iter().flatten().copied().collect(),
         has_lost_files: sources.any(|source| matches!(source.try_exists(), Ok(false))),
         override_files: former::override_files(container),
         ..container.facts.clone()

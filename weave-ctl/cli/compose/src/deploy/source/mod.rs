@@ -31,7 +31,7 @@ use super::disk::{is_this_machine, private_hash};
 use crate::host_map::{HostMap, short_name};
 use crate::placement::{Placement, ServiceChoice};
 use crate::program::AS_JSON;
-use crate::project::{Project, Service, Services, join};
+use crate::project::{Project, Service, join};
 use crate::{Failure, Outcome, ProjectSelection, checksum};
 
 /// What the commands that deploy nothing need to know of a project.
@@ -150,11 +150,6 @@ impl Source {
 
     pub fn identity(&self) -> Result<ProjectIdentity, Failure> {
         self.reader.identity(self.name(), &self.hosts)
-    }
-
-    /// Returns the services that may connect to this one.
-    pub fn possible_clients_of(&self, name: &str) -> Services {
-        self.whole.possible_clients_of(name)
     }
 
     fn check_placement(&mut self) -> Outcome {

@@ -1,8 +1,9 @@
 //! Programs and map entries for the ports of containers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
-use weave_common::{MacEntry, MacKey, PortSources};
+use weave_common::{Handover, MacEntry, MacKey, PortSources, host_ip};
 
 use super::{Datapath, DatapathError, is_local};
 use crate::fastdp::attach::{self, AttachMode, Hook};
@@ -149,8 +150,29 @@ impl Datapath {
         self.isolate_port(name, ifindex)
     }
 
-    /// Sets whether a container's interface has a bandwidth limit. If it has, the fast path must
-    /// not bypass the queues that enforce the limit.
+    /// Returns whether any address is being handed over.
+    #[must_use]
+    pub fn has_handovers(&self) -> bool {
+        !self.maps.handovers.written().is_empty()
+    }
+
+    /// Sets the addresses that two containers share. Their ports must be [isolated](Self::isolate_port)
+    /// and [limited](Self::set_limited).
+    ///
+    /// # Errors
+    /// If one of the BPF maps involved cannot be updated.
+    pub fn set_handovers(&mut self, all: &BTreeMap<IpAddr, Handover>) -> Result<(), DatapathError> {
+        let wanted = all.iter().map(|(ip, own)| (host_ip(*ip), *own)).collect();
+        if *self.maps.handovers.written() == wanted {
+            return Ok(());
+        }
+
+        self.maps.handovers.replace(&wanted)?;
+        self.write_config()
+    }
+
+    /// Sets whether the fast path must leave a container's frames to the bridge, so that they pass the
+    /// queues of a bandwidth limit or the filter of a handover.
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be read or updated.
@@ -170,7 +192,7 @@ impl Datapath {
         Ok(())
     }
 
-    /// Returns the indices of the interfaces with a bandwidth limit.
+    /// Returns the indices of the interfaces that the fast path must not bypass.
     pub fn limited(&self) -> impl Iterator<Item = &u32> {
         self.maps.limited.written().keys()
     }

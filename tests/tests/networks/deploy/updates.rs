@@ -1,0 +1,150 @@
+//! Updates under requests from clients that have looked a name up only once.
+
+use weave_tests::deploy::Workstation;
+use weave_tests::lab::Plan;
+
+/// `release TEXT [KEYS] [HOSTS]` describes a `web` that needs a second to start, and ends at once.
+/// `visit NAME COMMAND…` repeats a request in the background, and `visited NAME TEXT…` checks that
+/// none has failed, and that these are the answers.
+const PROJECT: &str = r#"
+release() { project <<END
+services:
+  client: {<<: *box}
+  web:
+    image: box
+    stop_signal: SIGKILL
+    restart: always
+    command: sh -c 'echo $1 >/index.html; sleep 1; [ $1 != broken ] && exec httpd -f $LISTEN'
+    ${2-}
+x-weave: {hosts: {${3:-h1: [client], h2: [web]}}}
+END
+}
+look_up() { within $1 $2 'nslookup -type=a web.' | sed -n 's/^Address: \(10[.0-9]*\)$/\1/p' | sort; }
+get() { within h1 client "timeout 40 wget -qO- $1"; }
+
+visit() {
+    name=$1; shift; rm -f ../stop.$name
+    (set +x; until [ -e ../stop.$name ]; do "$@" || echo lost; sleep 0.05; done >../answers.$name 2>&1; touch ../done.$name) &
+    until [ -s ../answers.$name ]; do sleep 0.1; done
+}
+visited() {
+    name=$1; shift; eval "last=\${$#}"
+    until [ "$(tail -n 1 ../answers.$name)" = $last ] || grep -q lost ../answers.$name; do sleep 0.1; done
+    touch ../stop.$name; until [ -e ../done.$name ]; do sleep 0.1; done; rm ../done.$name
+    is "$(uniq ../answers.$name)" "$*"; rm ../answers.$name
+}
+trap 'touch ../stop.cached ../stop.named ../stop.published' EXIT
+"#;
+
+fn update(name: &str, script: &str) {
+    Plan::mesh(3).test(name, |lab| {
+        let (workstation, _engines) = Workstation::with_servers(lab)?;
+        let server = lab.host(2)?.address();
+
+        workstation
+            .run(&format!("server={server}{PROJECT}{script}"))
+            .map(drop)
+    });
+}
+
+#[test]
+#[ignore = "needs root, Compose 2"]
+fn new_connections_wait_while_a_container_is_replaced() {
+    update(
+        "update-waits",
+        r#"
+PORTS='ports: ["8000:80"]'
+release 0 "$PORTS"; weave up; address=$(look_up h1 client)
+visit cached get $address; visit named get web; visit published curl -fsS -m 40 $server:8000
+
+release 1 "$PORTS"; weave up
+release broken "$PORTS"; fails weave up; said 'is serving'
+# A program that binds to the address of its own name.
+LISTEN='-p $$(hostname -i | tr " " "\n" | grep -m1 ^10):80' release 2 "$PORTS"; weave up
+is "$(look_up h2 web)" "$(within h2 web 'ip -4 -o address show eth0' | sed 's/.*inet \([^/]*\).*/\1/')"
+weave rollback
+
+for name in cached named published; do visited $name 0 1 2 1; done
+is "$(look_up h1 client)" $address
+is "$(within h2 web 'ip route show table local' | grep -c '^local 10')" 2
+
+weave stop web
+status=0; h2 'curl -sS -m 20 127.0.0.1:8000' || status=$?; is $status 7
+"#,
+    );
+}
+
+#[test]
+#[ignore = "needs root, Compose 2"]
+fn a_successor_gets_the_new_connections_and_its_predecessor_keeps_its_own() {
+    update(
+        "update-overlaps",
+        r#"
+FIRST='deploy: {update_config: {order: start-first}}'
+release 0 "$FIRST"; weave up; address=$(look_up h1 client)
+visit cached get $address
+
+for number in 1 2; do
+    # This request is only completed once the successor answers at the same address.
+    within h1 client "{ printf 'GET / HTTP/1.0\r\n'; until wget -qO- $address | grep -q $number; do sleep 0.1; done; printf '\r\n'; } |
+        nc $address 80" >../slow &
+    slow=$!
+    release $number "$FIRST"; weave up
+    wait $slow; is "$(tail -n 1 ../slow)" $((number - 1))
+    is "$(h2 'docker ps -a --format {{.Names}}') $(look_up h1 client)" "shop-web-1 $address"
+done
+release broken "$FIRST"; fails weave up
+release 3; weave up
+
+visited cached 0 1 2 3
+is "$(h2 'docker ps -a --format {{.Names}}') $(look_up h1 client)" "shop-web-1 $address"
+"#,
+    );
+}
+
+#[test]
+#[ignore = "needs root, Compose 2"]
+fn addresses_follow_a_service_that_moves_or_shrinks() {
+    update(
+        "update-moves",
+        r#"
+QUICK='deploy: {update_config: {monitor: 2s}}'
+release 0 "$QUICK"; weave up; address=$(look_up h1 client)
+visit cached get $address
+
+release 1 "$QUICK" 'h1: [client, web], h2: []'; weave up
+weave rollback
+visited cached 0 1 0
+is "$(look_up h1 client)" $address
+
+release 2 'deploy: {replicas: 2, update_config: {monitor: 2s}}' 'h1: [client, web], h2: [web]'; weave up
+all=$(look_up h1 client); is "$(echo "$all" | wc -l)" 4
+release 3 "$QUICK"; weave up
+for address in $all; do is "$(get $address)" 3; done
+"#,
+    );
+}
+
+#[test]
+#[ignore = "needs root, Compose 2"]
+fn a_hold_ends_without_its_deployment_and_without_its_daemon() {
+    update(
+        "update-lease",
+        r#"
+QUICK='deploy: {update_config: {monitor: 2s}}'
+release 0 "$QUICK"; weave up; address=$(look_up h1 client)
+hold() {
+    h2 "curl -fsS --unix-socket \$WEAVE_RUN_DIR/control.sock --json '{\"service\": {\"project\": \"shop\", \"name\": \"web\"}, \"refuses\": $1}' weave/v1/replicas/hold"
+}
+
+hold true; fails get $address 2>../error; grep -q refused ../error
+hold false; fails within h1 client "timeout 1 wget -qO- $address"
+is "$(get $address)" 0
+
+# The rules expire in the kernel, too.
+signal() { h2 "kill -$1 \$(cat \$WEAVE_RUN_DIR/weave.lock)"; }
+hold false; signal STOP
+answer=$(h2 "curl -fsS -m 40 $address") || true; signal CONT; is "$answer" 0
+"#,
+    );
+}
