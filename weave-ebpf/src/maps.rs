@@ -12,8 +12,8 @@ use weave_common::networks::{
     Gateway, MAX_GATEWAYS, MAX_MEMBERS, MAX_SUBNETS, NetworkId, NetworkMemberKey,
 };
 use weave_common::{
-    AddressOwnerEntry, Config, Counters, EVENT_RING_SIZE, FloodHops, Handover, Heartbeat, Ipv6, MAX_PEERS,
-    MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, PortSources, RefusedFrame,
+    AddressOwnerEntry, Config, Counters, EVENT_RING_SIZE, FloodHops, Handover, Heartbeat, Ipv6,
+    MAX_PEERS, MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, PortSources, RefusedFrame,
     VxlanSender,
 };
 

@@ -11,7 +11,8 @@ use crate::packet::{DROP, NEXT, OK, eth, ifindex, is_group, redirect, redirect_p
 use crate::shortcut::Cleared;
 use crate::transmit::{Origin, pass_to_bridge, send_to_peer};
 use crate::{
-    allowed, answer, gateway, handover, host_nat, learn, networks, policy, resolve, spoof, substitute,
+    allowed, answer, gateway, handover, host_nat, learn, networks, policy, resolve, spoof,
+    substitute,
 };
 
 /// Handles a frame that a container sends, and returns its verdict. `cleared` lists the ports that

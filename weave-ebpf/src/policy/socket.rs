@@ -1,6 +1,8 @@
 //! Lookup of a flow's socket in the container's own network namespace.
 
-use aya_ebpf::bindings::{BPF_TCP_CLOSE, BPF_TCP_LISTEN, BPF_TCP_SYN_SENT, BPF_TCP_TIME_WAIT, bpf_sock};
+use aya_ebpf::bindings::{
+    BPF_TCP_CLOSE, BPF_TCP_LISTEN, BPF_TCP_SYN_SENT, BPF_TCP_TIME_WAIT, bpf_sock,
+};
 use aya_ebpf::helpers::generated::{bpf_sk_lookup_udp, bpf_sk_release, bpf_skc_lookup_tcp};
 use aya_ebpf::programs::TcContext;
 use weave_common::policy::{TCP, UDP};

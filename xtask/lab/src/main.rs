@@ -126,6 +126,8 @@ enum BenchCommand {
     Docker(bench::docker::Arguments),
     /// Compare `weave compose up` with plain Compose and with Swarm
     Deploy(bench::deploy::Arguments),
+    /// Count the requests that an update loses, beside plain Compose and Swarm
+    Updates(bench::deploy::Arguments),
     /// Measure weave and Nebula behind NAT routers: direct pairs, time until then, throughput
     Nat(bench::nat::Arguments),
     /// Measure WeaveDNS against dnsmasq: queries per second, latencies; table and
@@ -173,6 +175,7 @@ fn main() -> ExitCode {
             BenchCommand::Proxy(arguments) => bench::proxy::run(&arguments),
             BenchCommand::Docker(arguments) => bench::docker::run(&arguments),
             BenchCommand::Deploy(arguments) => bench::deploy::run(&arguments),
+            BenchCommand::Updates(arguments) => bench::updates::run(&arguments),
         },
         Task::Bench { arguments, .. } => bench::run(&arguments),
         Task::Sim(args) => sim::run(&args),

@@ -33,7 +33,7 @@ visited() {
     touch ../stop.$name; until [ -e ../done.$name ]; do sleep 0.1; done; rm ../done.$name
     is "$(uniq ../answers.$name)" "$*"; rm ../answers.$name
 }
-trap 'touch ../stop.cached ../stop.named ../stop.published' EXIT
+trap 'touch ../stop.cached ../stop.named ../stop.published ../stop.stranger' EXIT
 "#;
 
 fn update(name: &str, script: &str) {
@@ -145,6 +145,39 @@ is "$(get $address)" 0
 signal() { h2 "kill -$1 \$(cat \$WEAVE_RUN_DIR/weave.lock)"; }
 hold false; signal STOP
 answer=$(h2 "curl -fsS -m 40 $address") || true; signal CONT; is "$answer" 0
+"#,
+    );
+}
+
+#[test]
+#[ignore = "needs root, Compose 2"]
+fn policies_hold_throughout_an_update() {
+    update(
+        "update-policy",
+        r#"
+weave-ctl policy apply -f - <<'END'
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: web, namespace: shop}
+spec:
+  podSelector: {matchLabels: {com.docker.compose.service: web}}
+  policyTypes: [Ingress, Egress]
+  ingress: [{from: [{podSelector: {matchLabels: {com.docker.compose.service: client}}}]}]
+END
+HOSTS='h1: [client], h2: [client, web]'
+release 0 '' "$HOSTS"; weave up; address=$(look_up h1 client)
+h2 'docker run -d --name stranger --net shop_default --stop-signal KILL box sleep 1000'
+denied() { h2 "docker exec stranger sh -c 'timeout 0.5 wget -qO- $address'" 2>&1 | grep -v Terminated || echo denied; }
+
+visit cached get $address
+visit named within h2 client 'timeout 40 wget -qO- web'
+visit stranger denied
+
+release 1 '' "$HOSTS"; weave up
+release broken '' "$HOSTS"; fails weave up
+release 2 'deploy: {update_config: {order: start-first}}' "$HOSTS"; weave up
+
+visited cached 0 1 2; visited named 0 1 2; visited stranger denied
 "#,
     );
 }

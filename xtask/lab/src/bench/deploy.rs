@@ -71,9 +71,9 @@ const CASES: [[&str; 4]; 4] = [
 pub struct Arguments {
     /// Number of rounds for each case
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u8).range(1..))]
-    rounds: u8,
+    pub(super) rounds: u8,
     #[arg(long, hide = true)]
-    built: bool,
+    pub(super) built: bool,
 }
 
 /// Runs the measurements and prints a Markdown table.

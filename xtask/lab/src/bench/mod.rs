@@ -27,6 +27,7 @@ mod rivals;
 pub mod scale;
 pub mod services;
 pub mod udp;
+pub mod updates;
 pub mod wide;
 
 use std::fs;

@@ -78,5 +78,5 @@ fn pins_of_other_versions_are_removed() {
     loader::load(&fixture.dir.0, loader::HostNat::Off, 1024).unwrap();
     assert!(!old.exists() && !link.exists());
     assert!(other.exists(), "other directories are kept");
-    assert_eq!(maps.read_dir().unwrap().count(), 22);
+    assert_eq!(maps.read_dir().unwrap().count(), 23);
 }
