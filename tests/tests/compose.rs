@@ -198,9 +198,9 @@ fn services_on_three_servers_find_each_other() {
         first.wait_found("web", "aside", &aside)?;
         first.wait_found("web", "cache", &cache)?;
 
-        // Names still resolve after a restart of a container, and of Docker.
+        // Names keep their addresses through a restart of a container, and of Docker.
         second.compose(&["restart", "db"])?;
-        first.wait_found("web", "db", &second.addresses("db")?)?;
+        first.wait_found("web", "db", &db)?;
         second.engine.stop_dockerd()?;
         first.wait_found("web", "db", &[])?;
         second.engine.start_dockerd()?;
@@ -208,15 +208,17 @@ fn services_on_three_servers_find_each_other() {
             let addresses = second.addresses("db")?;
             Ok((!addresses.concat().is_empty()).then_some(()))
         })?;
-        first.wait_found("web", "db", &second.addresses("db")?)?;
+        first.wait_found("web", "db", &db)?;
         second.wait_found("db", "cache", &cache)?;
 
         // `docker compose down` removes the names. The network stays on the other servers.
+        let format = "{{.NetworkSettings.Networks.shop_default.IPAddress}}";
+        let kept = third.inspect("shop-cache-1", format)?;
         third.compose(&["down"])?;
         first.wait_found("web", "cache", &[])?;
         second.wait_found("db", "web", &web)?;
         third.compose(&["up", "-d"])?;
-        first.wait_found("web", "cache", &third.addresses("cache")?)?;
+        first.wait_found("web", "cache", &[kept])?;
         Ok(())
     });
 }

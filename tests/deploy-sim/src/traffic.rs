@@ -1,4 +1,4 @@
-//! What a server's daemon does with the addresses and the new connections of services.
+//! Model of a daemon's holds, and of the addresses that it passes from container to container.
 
 use std::net::Ipv4Addr;
 

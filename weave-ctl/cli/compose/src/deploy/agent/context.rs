@@ -1,4 +1,4 @@
-//! What all parts of an agent share. Apart from its holds, it remembers nothing from one step to the
+//! State that all parts of an agent share. Apart from its holds, it remembers nothing from one step to the
 //! next: the store and the engine do.
 
 use std::path::{Path, PathBuf};
