@@ -356,7 +356,8 @@ impl ConfigGenerator {
         };
         let server = new(MEMBER, guarded);
         let clients = [(); 3].map(|()| new(ADMIN, admitted));
-        let guests = [(); 2].map(|()| new(ADMIN, guarded));
+        // No policy selects the second, so only the old rules can tell that it must wait.
+        let guests = [guarded, "guest"].map(|app| new(ADMIN, app));
 
         stage.change(ADMIN, &only_from(admitted))?;
         for container in clients.iter().chain([&server]) {

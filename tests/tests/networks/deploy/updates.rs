@@ -151,6 +151,26 @@ answer=$(h2 "curl -fsS -m 40 $address") || true; signal CONT; is "$answer" 0
 
 #[test]
 #[ignore = "needs root, Compose 2"]
+fn an_update_lets_in_the_clients_that_the_last_one_has_kept_waiting() {
+    update(
+        "update-twice",
+        r#"
+release 0 'deploy: {update_config: {monitor: 2s}}'; weave up; address=$(look_up h1 client)
+ask() { h2 "curl -fsS --unix-socket \$WEAVE_RUN_DIR/control.sock --json '{\"service\": {\"project\": \"shop\", \"name\": \"web\"}$2}' weave/v1/replicas/$1"; }
+
+# After this wait, the client's next attempt is more than ten seconds away.
+ask hold ', "refuses": false'; within h1 client "wget -qO- $address" >../answer & client=$!
+for renewal in 1 2 3 4 5 6 7; do sleep 3; ask hold ', "refuses": false'; done
+ask release
+
+release 1 'deploy: {update_config: {monitor: 2s}}'; weave up
+wait $client; is "$(cat ../answer)" 0
+"#,
+    );
+}
+
+#[test]
+#[ignore = "needs root, Compose 2"]
 fn policies_hold_throughout_an_update() {
     update(
         "update-policy",

@@ -159,6 +159,8 @@ pub enum Step {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
     pub mode: HoldMode,
+    /// Whether the service still answers, so that the hold need not begin at once.
+    pub is_serving: bool,
     /// The hold ends by itself once a later [`Step::Start`] has yielded containers that
     /// [may serve](Expectation::may_serve).
     pub until: Option<Expectation>,
@@ -167,11 +169,12 @@ pub struct Hold {
 impl Hold {
     pub const UNTIL_RELEASED: Self = Self {
         mode: HoldMode::Wait,
+        is_serving: true,
         until: None,
     };
 }
 
-/// What happens to a new connection during a [`Hold`].
+/// Treatment of new connections during a [`Hold`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HoldMode {
     Wait,

@@ -55,7 +55,7 @@ pub(crate) struct Ports {
     /// For containers that may send from extra networks, the parts of those networks that nobody
     /// else uses. `None` until the node has reported them.
     free: Option<FreeSources>,
-    /// What [`handovers::find`] needs to know of each port, by interface index.
+    /// Input of [`handovers::find`], by interface index.
     marked: BTreeMap<u32, MarkedPort>,
     /// Ports that share an address.
     sharing: BTreeSet<u32>,

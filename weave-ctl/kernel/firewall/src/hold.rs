@@ -18,7 +18,7 @@ const SYN: &str = "meta l4proto @lease tcp flags & (syn | ack) == syn";
 /// Time for which the rules stay in force unless they are set again.
 pub const LEASE: Duration = Duration::from_secs(10);
 
-/// What happens to a new connection.
+/// Verdict for the SYN of a new connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HoldVerdict {
     Wait,

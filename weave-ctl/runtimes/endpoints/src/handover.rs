@@ -64,7 +64,10 @@ impl Endpoints {
             addresses.entry(id).or_default().extend(known);
         }
 
-        Replicas { addresses }
+        Replicas {
+            addresses,
+            retry_times: self.0.retry_times(project),
+        }
     }
 
     /// Gives a service's containers the addresses that none of them has.

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use tokio::sync::Notify;
@@ -33,10 +34,16 @@ use crate::{
 
 /// Owner of the names that holds keep in WeaveDNS.
 const OWNER: &str = "weave:hold";
+/// Time after which a client first repeats its SYN (RFC 6298). Each further pause is at most this much
+/// longer than the wait so far.
+const FIRST_RETRY: Duration = Duration::from_secs(1);
+/// Longest pause of a client that has not given up within a minute.
+const LONGEST_RETRY: Duration = Duration::from_secs(32);
 
 /// The hold of one service. Only the owner of the service's [turn](Endpoints::turn_of) changes it.
 pub(crate) struct Hold {
     verdict: HoldVerdict,
+    began: Instant,
     expires: Instant,
     /// Record of the latest container that has had each address.
     addresses: BTreeMap<IpNetwork, Record>,
@@ -90,6 +97,7 @@ impl Endpoints {
 
                 Hold {
                     verdict,
+                    began: Instant::now(),
                     expires: Instant::now(),
                     addresses: BTreeMap::new(),
                     stand_ins: BTreeMap::new(),
@@ -213,6 +221,13 @@ impl Endpoints {
         };
         hold.changed.notify_one();
 
+        if hold.verdict == HoldVerdict::Wait {
+            let pause = (hold.began.elapsed() + FIRST_RETRY).min(LONGEST_RETRY);
+            let mut all = state.retried_by.lock();
+            all.retain(|_, time| *time > Instant::now());
+            all.insert(service.clone(), Instant::now() + pause);
+        }
+
         // Nothing expires the names and the addresses, so a failure must not skip them.
         let opened = async {
             let replicas = state.attached_replicas(service).await?;
@@ -266,6 +281,16 @@ impl EndpointsState {
     /// Returns what the hold of a container's service does, if it has one.
     pub(crate) fn verdict_for(&self, container: &EndpointContainer) -> Option<HoldVerdict> {
         self.change_hold(container.replica_of.as_ref()?, |hold| hold.verdict)
+    }
+
+    /// Returns [`crate::replicas::Replicas::retry_times`].
+    pub(crate) fn retry_times(&self, project: &str) -> BTreeMap<String, u64> {
+        let (all, now) = (self.retried_by.lock(), Instant::now());
+
+        all.iter()
+            .filter(|(service, time)| service.project == project && **time > now)
+            .map(|(service, time)| (service.name.clone(), (*time - now).as_millis() as u64))
+            .collect()
     }
 
     /// Returns the service whose hold keeps an address.

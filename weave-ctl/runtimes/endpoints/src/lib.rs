@@ -127,6 +127,8 @@ struct EndpointsState {
     past: Mutex<BTreeMap<String, past::PastInterface>>,
     /// Services whose new connections are held back.
     holds: Mutex<BTreeMap<replicas::ComposeService, hold::Hold>>,
+    /// Time by which the clients that a service's last hold has kept waiting will have tried again.
+    retried_by: Mutex<BTreeMap<replicas::ComposeService, tokio::time::Instant>>,
     /// Keys of the interfaces that Docker has yet to confirm, each with the time by which it must.
     unconfirmed: Mutex<BTreeMap<String, Instant>>,
     /// Locks of the keys that are in use.
@@ -184,6 +186,7 @@ impl Endpoints {
             records: Mutex::new(records),
             past,
             holds: Mutex::default(),
+            retried_by: Mutex::default(),
             unconfirmed: Mutex::default(),
             locks: Mutex::default(),
             is_adopted: watch::Sender::default(),

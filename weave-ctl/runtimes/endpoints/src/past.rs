@@ -49,7 +49,7 @@ pub(crate) struct PastInterface {
     ended: u64,
 }
 
-/// How a container is related to one that has ended, from the weakest claim to the strongest.
+/// Relation of a container to one that has ended, from the weakest claim to the strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Kinship {
     Replica,

@@ -65,7 +65,7 @@ pub struct InheritAddresses {
 }
 operation!(InheritAddresses => Done, Route::post("/v1/replicas/inherit", Access::Operator));
 
-/// Lists the addresses at which clients may know a project's containers on this host.
+/// Describes the clients of a project's containers on this host.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ListReplicas {
@@ -79,4 +79,6 @@ pub struct Replicas {
     /// Addresses by container ID, including those that are kept for a container that has ended.
     #[schema(value_type = BTreeMap<String, Vec<schema::Network>>)]
     pub addresses: BTreeMap<String, Vec<IpNetwork>>,
+    /// For each service whose hold has just ended, the milliseconds within which the clients that have waited will try again.
+    pub retry_times: BTreeMap<String, u64>,
 }

@@ -240,6 +240,7 @@ impl<'a> ServerChanges<'a> {
                 name.clone(),
                 Hold {
                     mode: own.hold?,
+                    is_serving: own.is_serving,
                     until,
                 },
             ))

@@ -88,7 +88,13 @@ async fn serve_requests(session: &mut Session<'_>, link: &mut Link) -> Outcome {
         };
         let request = serde_json::from_slice(&json).ok();
 
-        let may_finish = matches!(&request, Some(Request::Apply(step)) if !matches!(**step, Step::Await(_) | Step::Drain(_) | Step::Pause(_)));
+        let may_finish = match &request {
+            Some(Request::Apply(step)) => !matches!(
+                **step,
+                Step::Await(_) | Step::Drain(_) | Step::Hold(_) | Step::Pause(_)
+            ),
+            _ => false,
+        };
         let closed = link.closed();
         let abandoned = async {
             closed.await;

@@ -23,7 +23,7 @@ pub(super) async fn survey(agent: &Agent<'_>) -> Result<Survey, Failure> {
         let report = host_networks::report(agent.env).await?;
         let is_allowed = !agent.env.client().is_read_only();
         let known = if is_allowed {
-            agent.keeper.addresses().await?
+            agent.keeper.replicas().await?
         } else {
             Replicas::default()
         };

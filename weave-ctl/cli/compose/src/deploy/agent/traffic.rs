@@ -21,6 +21,7 @@ use weave_release::step::{Addresses, ContainerIds, Hold, HoldMode};
 use super::containers;
 use super::context::Agent;
 use super::process::docker;
+use crate::deploy::protocol::Report;
 use crate::engine::{self, ServiceContainer};
 use crate::project::{Services, join};
 use crate::{Env, Failure, Outcome, program};
@@ -70,8 +71,8 @@ impl<'a> Keeper<'a> {
         answer.map_err(|_| failure!("weave does not answer. Run 'weave doctor'."))?
     }
 
-    /// Returns the addresses at which clients may know the project's containers.
-    pub async fn addresses(&self) -> Result<Replicas, Failure> {
+    /// Returns what the daemon knows of the project's clients.
+    pub async fn replicas(&self) -> Result<Replicas, Failure> {
         let project = self.project.to_owned();
         self.ask(&ListReplicas { project }).await
     }
@@ -211,7 +212,20 @@ async fn passes_check(container: &ServiceContainer) -> bool {
 pub(super) async fn hold(agent: &Agent<'_>, holds: BTreeMap<String, Hold>) -> Outcome {
     let names = join(holds.keys(), ", ");
 
-    if let Err(failure) = agent.keeper.hold(holds).await {
+    // A waiting client pauses longer and longer. If its next attempt met this hold too, it would time out.
+    let held = async {
+        let times = agent.keeper.replicas().await?.retry_times;
+        let serving = holds.iter().filter(|(_, hold)| hold.is_serving);
+
+        if let Some(longest) = serving.filter_map(|(name, _)| times.get(name)).max() {
+            let status = "first letting in the clients of the last update".to_owned();
+            agent.reporter.send(&Report::Status(status));
+            sleep(Duration::from_millis(*longest)).await;
+        }
+        agent.keeper.hold(holds).await
+    };
+
+    if let Err(failure) = held.await {
         agent.say(&format!(
             "WARNING: Connections to {names} may be refused for a moment. {}",
             failure.text
@@ -246,7 +260,7 @@ pub(super) async fn hand_over(agent: &Agent<'_>, ids: &ContainerIds) -> Outcome 
     // Two containers can't share an address here, so connections wait until the old ones are gone.
     let old = containers::select(agent, |container| ids.contains(&container.id)).await?;
     let services: Services = old.iter().map(|own| own.service.clone()).collect();
-    let mut known = agent.keeper.addresses().await?.addresses;
+    let mut known = agent.keeper.replicas().await?.addresses;
 
     let holds = services
         .iter()
