@@ -14,7 +14,7 @@ services:
     image: box
     stop_signal: SIGKILL
     restart: always
-    command: sh -c 'echo $1 >/index.html; sleep 1; [ $1 != broken ] && exec httpd -f $LISTEN'
+    command: sh -c 'echo $1 >/index.html; sleep ${DELAY:-1}; [ $1 != broken ] && exec httpd -f $LISTEN'
     ${2-}
 x-weave: {hosts: {${3:-h1: [client], h2: [web]}}}
 END
@@ -67,6 +67,11 @@ weave rollback
 for name in cached named published; do visited $name 0 1 2 1; done
 is "$(look_up h1 client)" $address
 is "$(within h2 web 'ip route show table local' | grep -c '^local 10')" 2
+
+for host in h1 h2; do
+    fails $host "docker run --rm --net shop_default --ip $address box sh -c :" 2>../error; cat ../error
+done
+is "$(get $address)" 1
 
 weave stop web
 status=0; h2 'curl -sS -m 20 127.0.0.1:8000' || status=$?; is $status 7
@@ -141,10 +146,32 @@ hold true; fails get $address 2>../error; grep -q refused ../error
 hold false; fails within h1 client "timeout 1 wget -qO- $address"
 is "$(get $address)" 0
 
+# The next deployment ends it, even if it has nothing else to do.
+hold false; weave up; is "$(within h1 client "timeout 3 wget -qO- $address")" 0
+
 # The rules expire in the kernel, too.
 signal() { h2 "kill -$1 \$(cat \$WEAVE_RUN_DIR/weave.lock)"; }
 hold false; signal STOP
 answer=$(h2 "curl -fsS -m 40 $address") || true; signal CONT; is "$answer" 0
+"#,
+    );
+}
+
+#[test]
+#[ignore = "needs root, Compose 2"]
+fn clients_wait_for_a_container_that_a_killed_deployment_has_started() {
+    update(
+        "update-killed",
+        r#"
+QUICK='deploy: {update_config: {monitor: 2s}}'
+release 0 "$QUICK"; weave up; visit cached get $(look_up h1 client)
+
+DELAY=3 release 1 "$QUICK"; weave-ctl compose up >../log 2>&1 </dev/null & deployment=$!
+until [ "$(within h2 web 'cat /index.html')" = 1 ]; do sleep 0.1; done
+kill -9 $deployment
+
+visited cached 0 1
+weave up
 "#,
     );
 }

@@ -1010,6 +1010,7 @@ fn a_claim_waits_for_an_address_that_its_holder_gives_up() {
         .map(|last| cidr(&format!("10.2.0.{last}/27")))
         .find(|address| net.allocators[0].take_free(*address).unwrap())
         .unwrap();
+    net.allocators[0].mark_yielding(former.addr);
 
     assert_eq!(net.claim(1, "needed", &former.to_string()), None);
     let shortages = net.allocators[0].take_shortages();

@@ -77,7 +77,7 @@ pub(super) struct BlockRequests {
     shortage_told: BTreeMap<Cidr, Now>,
     /// Ranges in which a request has found no address, since the last [`Allocator::take_shortages`].
     pub(crate) shortages: Vec<Range>,
-    /// Addresses from [`Allocator::take_free`], which their holders give up after a shortage.
+    /// Addresses that their holders give up to a claim.
     pub(crate) yielding: BTreeSet<Address>,
     next_return: Option<Now>,
 }

@@ -403,7 +403,6 @@ impl Allocator {
     }
 
     /// Assigns an address to [`ANONYMOUS`] if it is free in this peer's space. Returns whether it did.
-    /// The caller must free it again if [`Self::take_shortages`] names its range.
     ///
     /// # Errors
     /// [`IpamError::NotSaved`] in read-only mode.
@@ -416,14 +415,14 @@ impl Allocator {
             !self.is_paused() && self.manages(cidr.addr) && self.space.claim(cidr.addr).is_ok();
         if is_taken {
             self.record(ANONYMOUS, OwnerKind::Other, cidr);
-            self.blocks.yielding.insert(cidr.addr);
             self.finish();
         }
 
         Ok(is_taken)
     }
 
-    /// Notes that an address came from [`Self::take_free`] before this allocator was created.
+    /// Lets other hosts' claims for an address wait. The caller must free it if [`Self::take_shortages`]
+    /// names it.
     pub fn mark_yielding(&mut self, addr: Address) {
         self.blocks.yielding.insert(addr);
     }

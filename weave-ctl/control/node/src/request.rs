@@ -79,7 +79,7 @@ pub enum NodeRequest {
     /// Reserves an address without an owner, if it is free in this host's space, until another
     /// container needs it. [`Reply::Flag`] says whether it was reserved.
     TakeFree(Cidr),
-    /// Names an address that an earlier daemon has reserved with [`Self::TakeFree`].
+    /// Names a reserved address that its holder gives up to a claim.
     MarkYielding(Address),
     /// Avoids giving an address to other containers for the given time after its release, unless no
     /// other address is free.

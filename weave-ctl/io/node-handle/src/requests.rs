@@ -313,8 +313,7 @@ impl NodeHandle {
         self.ask_with_retry(|| NodeRequest::TakeFree(cidr)).await
     }
 
-    /// Names an address from an earlier daemon's [`Self::take_free`], so that a request for it waits
-    /// until it is given up.
+    /// Lets another host's claim for an address wait until it is given up.
     ///
     /// # Errors
     /// If allocation is disabled.

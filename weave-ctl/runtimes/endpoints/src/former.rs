@@ -1,8 +1,8 @@
 //! The former addresses of containers: how they are applied, released, and taken away when another
 //! container needs them (control.md 4.11).
 //!
-//! A container that answers at its predecessor's address only spares its clients a new lookup. That
-//! must never keep another container from starting.
+//! A container that answers at its predecessor's address spares its clients a new lookup. That must
+//! not keep another container from finding an address.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -15,10 +15,18 @@ use weave_types::address::{Address, IpNetwork, Range, ipv4};
 use crate::degraded::TRANSLATION;
 use crate::{EndpointSlot, Endpoints, EndpointsState, Error, Record};
 
-/// Returns the former addresses of a record that lie in a range.
+/// Returns whether a container that asks for one of a record's former addresses gets it. The proxy
+/// of a service would then send its requests to a stranger.
+pub(crate) fn yields_to_claims(record: &Record) -> bool {
+    record.container.replica_of.is_none()
+}
+
+/// Returns the former addresses that a record gives up to a request in a range. A range of one address
+/// is a claim.
 fn former_in(record: &Record, range: Range) -> Vec<IpNetwork> {
     ipv4(&record.inherited)
         .filter(|former| range.contains(former.addr))
+        .filter(|_| range.size() > 1 || yields_to_claims(record))
         .map(IpNetwork::from)
         .collect()
 }
@@ -31,7 +39,7 @@ impl Endpoints {
         let mut shortages = node.shortages();
 
         // The allocator doesn't save which of its addresses are former ones.
-        for record in self.0.select(|record| !record.inherited.is_empty()) {
+        for record in self.0.select(yields_to_claims) {
             for former in ipv4(&record.inherited).collect::<Vec<_>>() {
                 if let Err(error) = node.mark_yielding(former.addr).await {
                     tracing::debug!(%error, "the allocator does not know a former address");

@@ -66,6 +66,10 @@ impl Endpoints {
 
         Replicas {
             addresses,
+            held: (self.0.holds.lock().keys())
+                .filter(|service| is_own(service))
+                .map(|service| service.name.clone())
+                .collect(),
             retry_times: self.0.retry_times(project),
         }
     }

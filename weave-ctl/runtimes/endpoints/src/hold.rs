@@ -48,6 +48,8 @@ pub(crate) struct Hold {
     /// Record of the latest container that has had each address.
     addresses: BTreeMap<IpNetwork, Record>,
     stand_ins: BTreeMap<IpNetwork, StandIn>,
+    /// Namespaces that have got the rules before a record names their service, by container ID.
+    starting: BTreeMap<String, Netns>,
     names: BTreeSet<(IpAddr, String)>,
     /// Containers that WeaveDNS leaves out, because they refuse connections.
     refusing: BTreeSet<OwnerId>,
@@ -101,6 +103,7 @@ impl Endpoints {
                     expires: Instant::now(),
                     addresses: BTreeMap::new(),
                     stand_ins: BTreeMap::new(),
+                    starting: BTreeMap::new(),
                     names: BTreeSet::new(),
                     refusing: BTreeSet::new(),
                     changed,
@@ -131,7 +134,17 @@ impl Endpoints {
         container: &EndpointContainer,
         ns: &Netns,
     ) -> Result<(), Error> {
-        match self.0.verdict_for(container) {
+        let held = container.replica_of.as_ref();
+        let Some(service) = held.filter(|_| self.0.verdict_for(container).is_some()) else {
+            return Ok(());
+        };
+
+        let _turn = self.turn_of(service).await;
+        let verdict = self.0.change_hold(service, |hold| {
+            hold.starting.insert(container.id.clone(), ns.clone());
+            hold.verdict
+        });
+        match verdict {
             Some(verdict) => Ok(rules::set_in_container(ns, verdict).await?),
             None => Ok(()),
         }
@@ -233,6 +246,7 @@ impl Endpoints {
             let replicas = state.attached_replicas(service).await?;
             let clear = |ns| async move { rules::clear(&ns).await };
             state.for_each_namespace(&replicas, clear).await?;
+            try_join_all(hold.starting.values().map(rules::clear)).await?;
             self.hold_published_ports().await
         };
         let opened = opened.await;

@@ -79,6 +79,8 @@ pub struct Replicas {
     /// Addresses by container ID, including those that are kept for a container that has ended.
     #[schema(value_type = BTreeMap<String, Vec<schema::Network>>)]
     pub addresses: BTreeMap<String, Vec<IpNetwork>>,
+    /// Services that have a hold.
+    pub held: Vec<String>,
     /// For each service whose hold has just ended, the milliseconds within which the clients that have waited will try again.
     pub retry_times: BTreeMap<String, u64>,
 }

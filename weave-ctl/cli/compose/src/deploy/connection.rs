@@ -79,7 +79,7 @@ pub(super) fn explain_end(host: &str, status: Option<i32>) -> Failure {
         ),
         Some(NOT_FOUND) => failure!("weave is not installed there."),
         Some(_) => failure!(
-            "weave has ended early there. If that happens again, check that it has the same version there as here."
+            "weave has ended early there, as it does if this machine is silent for a few seconds. If that happens again, check that it has the same version there as here."
         ),
     }
 }

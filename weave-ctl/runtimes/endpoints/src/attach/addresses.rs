@@ -12,6 +12,7 @@ use weave_types::network::NetworkName;
 
 use super::{AttachTransaction, InterfaceRequest, WantedAddress};
 use crate::control::{ANONYMOUS, AddressLifetime, AddressPreference};
+use crate::former::yields_to_claims;
 use crate::{Assigned, Endpoints, Error, Record, Runtime, check_network};
 
 impl AttachTransaction {
@@ -215,7 +216,7 @@ impl AttachTransaction {
             for addr in endpoints.vacate(&past, own.network()).await? {
                 let cidr = Cidr { addr, ..own };
                 if addr == own.addr || self.take_vacant(record, cidr).await? {
-                    self.add_inherited(record, cidr.into());
+                    self.add_inherited(record, cidr).await?;
                 }
             }
         }
@@ -256,9 +257,7 @@ impl AttachTransaction {
             self.second.lock().push(cidr.addr);
         }
 
-        state.control.node.mark_yielding(cidr.addr).await?;
-        self.add_inherited(record, cidr.into());
-        Ok(())
+        self.add_inherited(record, cidr).await
     }
 
     /// Takes an address that is free on this host, or that the hold of the container's service keeps.
@@ -268,20 +267,23 @@ impl AttachTransaction {
 
         let is_taken = if holder.is_none() {
             state.control.node.take_free(cidr).await?
-        } else if holder == record.container.replica_of && !state.is_attached(cidr.ip()).await? {
-            state.control.node.mark_yielding(cidr.addr).await?;
-            true
         } else {
-            false
+            holder == record.container.replica_of && !state.is_attached(cidr.ip()).await?
         };
 
         self.second.lock().extend(is_taken.then_some(cidr.addr));
         Ok(is_taken)
     }
 
-    fn add_inherited(&self, record: &mut Record, address: IpNetwork) {
-        record.inherit(address);
-        record.note_networks(&self.slot.state.control.node.networks());
+    async fn add_inherited(&self, record: &mut Record, cidr: Cidr) -> Result<(), Error> {
+        let node = &self.slot.state.control.node;
+        record.inherit(cidr.into());
+        record.note_networks(&node.networks());
+
+        if yields_to_claims(record) && record.inherited.contains(&cidr.into()) {
+            node.mark_yielding(cidr.addr).await?;
+        }
+        Ok(())
     }
 
     /// Claims or allocates one address. An earlier address of the container is preferred to a new

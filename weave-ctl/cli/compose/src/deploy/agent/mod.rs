@@ -43,6 +43,8 @@ use crate::{Env, Failure, Outcome, engine};
 /// Time for which a step may go on when the deploying machine is gone. It spares the next command most
 /// half-replaced containers, and still lets it have the lock soon.
 const TIME_TO_FINISH: Duration = Duration::from_secs(3);
+/// Time for which clients then still wait for containers that are starting.
+const TIME_TO_SERVE: Duration = Duration::from_secs(7);
 
 /// Serves the requests of one deployment or, if there is one, runs an encoded Compose command.
 ///
@@ -70,13 +72,17 @@ pub async fn serve(project: &str, command: Option<&str>, env: &Env) -> Outcome {
         lock: None,
     };
 
+    let serving = async {
+        let served = serve_requests(&mut session, &mut link).await;
+        let _late = tokio::time::timeout(TIME_TO_SERVE, keeper.wait_for_started()).await;
+        served
+    };
     let served = tokio::select! {
-        served = serve_requests(&mut session, &mut link) => served,
+        served = serving => served,
         never = keeper.run() => match never {},
     };
 
-    // Otherwise the leases run out. The next command must not get the lock before this.
-    let _released = tokio::time::timeout(TIME_TO_FINISH, keeper.release_all()).await;
+    session.unlock().await;
     served
 }
 
@@ -129,6 +135,13 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
+    /// Ends the holds before the next command can get the lock. If that fails, their leases run out.
+    async fn unlock(&mut self) {
+        if let Some(_lock) = self.lock.take() {
+            let _released = tokio::time::timeout(TIME_TO_FINISH, self.keeper.release_all()).await;
+        }
+    }
+
     /// `None` stands for a request of another version.
     async fn handle(
         &mut self,
@@ -154,9 +167,8 @@ impl Session<'_> {
 
         match request {
             Request::Open { .. } | Request::Unlock => {
-                let released = self.keeper.release_all().await;
-                self.lock = None;
-                reply(released)
+                self.unlock().await;
+                reply(Outcome::Ok(()))
             }
             Request::Survey => reply(survey::survey(agent).await),
             Request::Inspect(query) => reply(findings::answer(agent, *query).await),

@@ -132,8 +132,25 @@ impl<'a> Keeper<'a> {
         self.release_where(|name, _| services.contains(name)).await
     }
 
+    /// Ends all holds of the project, including those of a deployment that has died.
     pub async fn release_all(&self) -> Outcome {
-        self.release_where(|_, _| true).await
+        self.holds.lock().await.clear();
+
+        for name in self.replicas().await?.held {
+            let service = self.service(&name);
+            self.ask(&ReleaseService { service }).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the services that have been started to serve, and ends the other holds.
+    pub async fn wait_for_started(&self) {
+        let is_awaited = |kept: &KeptHold| kept.is_started && kept.hold.until.is_some();
+        let _expire = self.release_where(|_, kept| !is_awaited(kept)).await;
+
+        while !self.holds.lock().await.is_empty() {
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Renews the holds, and ends each when its service can serve.
