@@ -71,6 +71,8 @@ const DECLARATIONS: &[(&str, Tier)] = &[
     ("networks::deploy::judge::a_project_runs_as_with_compose_through_its_edits", Tier::Gate),
     // The nightly tier makes five of these releases.
     ("networks::deploy::releases::twenty_releases_that_start_first_lose_no_request", Tier::Release),
+    // Two deployments for each of forty steps. The simulator cuts deployments in every tier.
+    ("networks::deploy::releases::the_next_deployment_finishes_one_that_was_cut_at_any_step", Tier::Release),
     // The nightly tier makes this comparison on a cluster that began as Weave Net.
     ("networks::oracle::a_new_cluster_behaves_as_one_engine", Tier::Release),
     // Each of these deployments takes a quarter of a minute.

@@ -13,6 +13,7 @@ use weave_tests::compose::in_parallel;
 use weave_tests::engine::Engine;
 use weave_tests::lab::{Host, netns};
 use weave_tests::process::{LIMIT, wait_for};
+use weave_types::address::IpNetwork;
 
 use super::dns;
 use super::own_address::OwnAddress;
@@ -52,6 +53,8 @@ struct ProbedContainer {
     networks: BTreeMap<Ipv4Addr, String>,
     /// Also those that Docker does not list, such as that of the interface towards the outside.
     addresses: Vec<Ipv4Addr>,
+    /// Docker's address for each that the container has on the same subnet, such as a lasting one.
+    equivalents: BTreeMap<Ipv4Addr, Ipv4Addr>,
     own: OwnAddress,
 }
 
@@ -71,13 +74,6 @@ impl ProbedContainer {
             .filter(|other| other.name.starts_with(&prefix));
 
         let netns = engine.netns_of_process(&details["State"]["Pid"]);
-        let mut networks = BTreeMap::new();
-        let endpoints = details["NetworkSettings"]["Networks"].as_object();
-        for (network, endpoint) in endpoints.context("no networks")? {
-            let address = endpoint["IPAddress"].as_str().context("no address")?;
-            networks.insert(address.parse()?, network.clone());
-        }
-
         let listed = netns::ip(&[
             "-n", &netns, "-4", "-brief", "address", "show", "scope", "global",
         ])?;
@@ -88,10 +84,22 @@ impl ProbedContainer {
         let addresses: BTreeSet<Ipv4Addr> = routes
             .split(' ')
             .filter_map(|word| word.parse().ok())
+            .filter(|address: &Ipv4Addr| !address.is_loopback())
             .collect();
-        let addresses = addresses
-            .into_iter()
-            .filter(|address| !address.is_loopback());
+
+        let (mut networks, mut equivalents) = (BTreeMap::new(), BTreeMap::new());
+        let endpoints = details["NetworkSettings"]["Networks"].as_object();
+        for (network, endpoint) in endpoints.context("no networks")? {
+            let address = endpoint["IPAddress"].as_str().context("no address")?;
+            let subnet: IpNetwork = format!("{address}/{}", endpoint["IPPrefixLen"]).parse()?;
+            let address = address.parse()?;
+
+            networks.insert(address, network.clone());
+            let near = addresses
+                .iter()
+                .filter(|own| subnet.contains((**own).into()));
+            equivalents.extend(near.map(|own| (*own, address)));
+        }
 
         Ok(Self {
             name: format!("{prefix}{}", replicas.count() + 1),
@@ -99,7 +107,8 @@ impl ProbedContainer {
             netns,
             port: FIRST_PORT + u16::try_from(earlier.len())?,
             networks,
-            addresses: addresses.collect(),
+            addresses: addresses.into_iter().collect(),
+            equivalents,
             own: OwnAddress::read(engine, details, &listed)?,
         })
     }
@@ -284,12 +293,10 @@ impl Deployment {
         address: Ipv4Addr,
     ) -> ObservedFact {
         let what = format!("resolves {name} to");
-        match self
-            .containers
-            .iter()
-            .find(|other| other.networks.contains_key(&address))
-        {
-            Some(owner) => ObservedFact {
+        let mut containers = self.containers.iter();
+
+        match containers.find_map(|other| Some((other, *other.equivalents.get(&address)?))) {
+            Some((owner, address)) => ObservedFact {
                 answer: Some(NameAnswer {
                     lookup: format!("{} {name}", client.name),
                     is_of_other_project: owner.project != client.project,

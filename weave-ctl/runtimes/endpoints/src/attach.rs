@@ -348,6 +348,14 @@ impl AttachTransaction {
             taken = endpoints.within(request.timeout, self.take_all(&mut record, &request)) => taken?,
             () = cancelled => return Err(RequestError::Cancelled.into()),
         };
+
+        // Docker identifies the container only after its plugin has allocated an address, so the
+        // predecessor's can only be added now. Cancelling this would leave one taken but unrecorded.
+        if self.is_described_now(&record) && !record.container.has_fixed_address {
+            self.inherit_second(&mut record).await?;
+        }
+        record.is_newcomer &= record.container.is_unlisted;
+
         if let Some(plan) = request.routes {
             record.interface.routes = plan(&record.networks());
         }

@@ -49,16 +49,9 @@ impl AttachTransaction {
             }
         }
 
-        // Docker identifies the container only after its plugin has allocated an address, so the
-        // predecessor's addresses can only be added now.
-        if self.is_described_now(record) && !record.container.has_fixed_address {
-            record.is_newcomer = true;
-            self.inherit_second(record).await?;
-        }
         if let Some(address) = request.inherits {
             self.inherit_requested(record, address).await?;
         }
-        record.is_newcomer &= record.container.is_unlisted;
 
         if record.addresses.is_empty() && self.port.is_none() && record.runtime != Runtime::Plugin {
             return Err(NetError::NotAttached.into());
@@ -203,8 +196,9 @@ impl AttachTransaction {
 
     /// Adds the addresses of the container's predecessor to an interface of Docker's plugin,
     /// alongside the one that Docker has assigned.
-    async fn inherit_second(&self, record: &mut Record) -> Result<(), Error> {
+    pub(super) async fn inherit_second(&self, record: &mut Record) -> Result<(), Error> {
         let endpoints = Endpoints(self.slot.state.clone());
+        record.is_newcomer = true;
         let Some(own) = ipv4(&record.networks()).next() else {
             return Ok(());
         };
