@@ -479,19 +479,6 @@ fn limit_outlasts_restart(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) 
     Ok(())
 }
 
-/// Returns a container's address. On one of Docker's networks, it has a new one after each restart.
-fn current_address(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) -> Result<Ipv4Addr> {
-    if !matches!(subject.method, AttachMethod::Plugin | AttachMethod::Connect) {
-        return Ok(subject.address);
-    }
-
-    let inspect = "inspect --format {{.NetworkSettings.Networks.weave.IPAddress}}";
-    Ok(site
-        .docker(&format!("{inspect} {}", subject.names[0]))?
-        .trim()
-        .parse()?)
-}
-
 fn choices_outlast_restart(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) -> Result<()> {
     let name = &subject.names[0];
     site.weave(&format!("dns-add {name} -h kept"))?.ok()?;
@@ -508,7 +495,7 @@ fn choices_outlast_restart(site: &RuntimeHost<'_>, subject: &ContainerUnderTest)
         _ => drop(site.docker(&format!("restart --time=0 {name}"))?),
     }
 
-    let address = current_address(site, subject)?;
+    let address = subject.address;
     wait_for("the choices", LIMIT, || {
         let (names, links) = (site.dns_names_at(address)?, site.host().sh("ip -o link")?);
         let port = links.lines().find(|line| {
@@ -525,7 +512,7 @@ fn choices_outlast_restart(site: &RuntimeHost<'_>, subject: &ContainerUnderTest)
 }
 
 fn removal_leaves_nothing(site: &RuntimeHost<'_>, subject: &ContainerUnderTest) -> Result<()> {
-    let (name, address) = (&subject.names[0], current_address(site, subject)?);
+    let (name, address) = (&subject.names[0], subject.address);
     if matches!(
         subject.method,
         AttachMethod::Plugin | AttachMethod::Connect | AttachMethod::Cni | AttachMethod::Netavark
