@@ -2,7 +2,7 @@
 //!
 //! The *giver* keeps the flows for which it has a socket. The *taker* gets all other packets, and
 //! alone answers for the address. Frames are steered at both ports, so it doesn't matter which MAC
-//! address a client has cached. The daemon keeps the fast path from bypassing these ports.
+//! address a client has cached.
 
 use core::mem::offset_of;
 
@@ -16,15 +16,32 @@ use weave_common::{Config, Handover, Ipv6, ipv4_mapped};
 
 use crate::context::RawContext as _;
 use crate::maps::HANDOVERS;
-use crate::packet::{DROP, ETH_LEN, ETH_P_ARP, NEXT, eth, ifindex, redirect, store, store_at};
+use crate::packet::{
+    DROP, ETH_LEN, ETH_P_ARP, NEXT, eth, ifindex, redirect, redirect_peer, store, store_at,
+};
 use crate::policy::parse::{self, Packet, PacketKind};
 use crate::policy::socket::{self, Socket};
 use crate::resolve;
 use crate::spoof_ipv6::NEIGHBOUR_ADVERTISEMENT;
 
+/// Returns whether any address on this host is being handed over.
 #[inline(always)]
-fn is_on(config: &Config) -> bool {
+pub fn is_on(config: &Config) -> bool {
     config.flags & Config::HANDS_OVER != 0
+}
+
+/// Sends a frame to the container behind `port`, past the bridge. During a handover it passes the
+/// port's filters, which [`steer`] it.
+///
+/// The bridge would do that too, but it also runs the host's firewall. Docker removes the rules
+/// for a stopped container one by one, and in between they drop all packets to its address.
+#[inline(always)]
+pub fn deliver(ctx: &TcContext, config: &Config, port: u32) -> i32 {
+    if is_on(config) {
+        redirect(port)
+    } else {
+        redirect_peer(ctx, port)
+    }
 }
 
 /// Returns the verdict for a frame to a container, or `None` if it is at the right port.

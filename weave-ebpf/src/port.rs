@@ -7,7 +7,7 @@ use weave_common::policy::Direction;
 
 use crate::context::RawContext as _;
 use crate::maps::{config, count, mac, source};
-use crate::packet::{DROP, NEXT, OK, eth, ifindex, is_group, redirect, redirect_peer};
+use crate::packet::{DROP, NEXT, OK, eth, ifindex, is_group, redirect};
 use crate::shortcut::Cleared;
 use crate::transmit::{Origin, pass_to_bridge, send_to_peer};
 use crate::{
@@ -97,7 +97,7 @@ pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
                 return DROP;
             }
             count!(local);
-            redirect_peer(ctx, receiver)
+            handover::deliver(ctx, config, receiver)
         }
         _ => {
             count!(to_bridge);

@@ -7,8 +7,8 @@ use weave_common::{Config, Ipv6, MacEntry, VxlanSender};
 
 use crate::maps::{self, count, is_enabled, mac};
 use crate::outer::TTL;
-use crate::packet::{DROP, OK, Size, is_group, mark, redirect_peer};
-use crate::{allowed, flood, host_nat, learn, networks, resolve};
+use crate::packet::{DROP, OK, Size, is_group, mark};
+use crate::{allowed, flood, handover, host_nat, learn, networks, resolve};
 
 /// Returns whether this host may receive frames of peer `src`. A refusal is counted.
 #[inline(always)]
@@ -118,7 +118,7 @@ pub fn deliver(
                 Transport::Vxlan { .. } => count!(decap_device),
                 Transport::Sleeve { .. } => count!(from_sleeve),
             }
-            return redirect_peer(ctx, port);
+            return handover::deliver(ctx, config, port);
         }
     } else if !is_checked || (is_for_group && allowed::flood_route(ctx, config) == allowed::ALL) {
         count!(flood_relay);

@@ -24,7 +24,9 @@ use crate::packet::{
     DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, NEXT, Size, eth_words, header_at, ifindex, is_group,
     is_heartbeat, protocol, store, store_at, vni_peers, word,
 };
-use crate::{allowed, heartbeat, host_nat, learn, networks, receive, relay, resolve, too_big};
+use crate::{
+    allowed, handover, heartbeat, host_nat, learn, networks, receive, relay, resolve, too_big,
+};
 
 #[inline(always)]
 pub fn ingress(ctx: &TcContext) -> i32 {
@@ -232,6 +234,7 @@ fn look_up<I: OuterIp>(
         && let Some(to) = mac(inner.dst_addr)
         && to.flags & MacEntry::LOCAL != 0
         && to.skips_bridge()
+        && !handover::is_on(config)
         && networks::admits(ctx, Outer::<I>::LEN, to.ifindex)
     {
         return Continue(Delivery {

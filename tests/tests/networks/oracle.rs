@@ -151,8 +151,13 @@ fn ignore_preferred_names(measured: &mut [BTreeSet<ObservedFact>]) {
 }
 
 /// Waits until both deployments agree. Names may take a moment to spread, but a leak between
-/// networks fails at once.
-fn wait_agreement(bridges: &Deployment, weave: &Deployment, scenario: &Scenario) -> Result<()> {
+/// networks fails at once. `find_weave` is called each time, because a container that runs may
+/// still gain its lasting address.
+fn wait_agreement(
+    bridges: &Deployment,
+    find_weave: impl Fn() -> Result<Deployment>,
+    scenario: &Scenario,
+) -> Result<()> {
     let mut next_window = FIRST_WINDOW;
     wait_for(
         "weave to agree with Docker's bridges",
@@ -161,7 +166,7 @@ fn wait_agreement(bridges: &Deployment, weave: &Deployment, scenario: &Scenario)
             let window = next_window;
             next_window = LONGEST_WINDOW.min(2 * window);
             let mut measured = in_parallel(
-                [("on bridges", bridges), ("on weave", weave)],
+                [("on bridges", bridges), ("on weave", &find_weave()?)],
                 |(place, deployment)| deployment.measure(scenario, window).context(place),
             )?;
 
@@ -198,9 +203,10 @@ fn check(
     let (cluster, reference) = engines.split_at_mut(HOSTS);
     let bridges = Deployment::find(reference, batch, outside)?;
     let compare = |cluster: &[Engine<'_>], stage: &'static str| -> Result<()> {
-        let weave = Deployment::find(cluster, batch, outside).context(stage)?;
+        let weave = || Deployment::find(cluster, batch, outside);
+        weave().context(stage)?;
         for scenario in batch {
-            wait_agreement(&bridges, &weave, scenario).with_context(|| {
+            wait_agreement(&bridges, weave, scenario).with_context(|| {
                 format!(
                     "{SEEDS_VARIABLE}={} fails {stage}:\n{scenario}",
                     scenario.seed

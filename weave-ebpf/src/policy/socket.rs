@@ -24,7 +24,7 @@ pub enum Socket {
     /// process can create one for any address.
     Connecting,
     Connected,
-    /// What remains of a TCP connection that the program has closed.
+    /// A TCP connection in `TIME-WAIT`, which its program has closed.
     Lingering,
 }
 

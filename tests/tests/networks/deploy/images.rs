@@ -77,28 +77,28 @@ is "$(h1 'docker cp wiki-seed-1:/runs - | tar -xO | wc -l')" 1
 #[test]
 #[ignore = "needs root, Compose 2, Docker 28"]
 fn only_the_layers_that_a_server_lacks_travel_between_any_two_image_stores() {
-    const SCRIPT: &str = r#"
+    const SETUP: &str = r#"
 head -c 10M /dev/urandom >library; printf 'FROM box\nCOPY library /\nCOPY code /\n' >Dockerfile
 cat >../bin/counting <<'END'
 #!/bin/bash
 "${0%/*}/plain" "$@" < <(tee -a ../traffic) | tee -a ../traffic
 END
 chmod +x ../bin/counting; mv ../bin/ssh ../bin/plain; mv ../bin/counting ../bin/ssh
+"#;
+    const RELEASES: &str = r#"
 release() { echo $1 >code; : >../traffic; weave up; for host in $2; do is "$(within $host $name 'cat /code')" $1; done; }
 
-for pair in 'h1 h2 h3' 'h3 h4' 'h2 h3' 'h2 h4'; do
-    set -- $pair; name=from$1to$2
-    project <<END
+name=from$1to$2
+project <<END
 services: {$name: {<<: *box, image: $name, build: .}}
 x-weave: {hosts: {h1: [], h2: [], h3: [], h4: []}}
 END
-    for host; do sed -i "s/$host: \[/&$name/" compose.yaml; done
-    release one "$pair"; release two "$pair"
-    test $(wc -c <../traffic) -lt 500000
+for host; do sed -i "s/$host: \[/&$name/" compose.yaml; done
+release one "$*"; release two "$*"
+test $(wc -c <../traffic) -lt 500000
 
-    for host; do $host "docker image prune -f; docker save $name | tar t"; done
-    weave rollback; is "$(within $2 $name 'cat /code')" one
-done
+for host; do $host "docker image prune -f; docker save $name | tar t"; done
+weave rollback; is "$(within $2 $name 'cat /code')" one
 "#;
     // h3 has the base image only compressed, as after a pull, and can't load an archive that lacks it.
     const PULLED_BASE: &str = r#"
@@ -113,7 +113,10 @@ h3 'docker save web' | h4 'docker load'
 
     Plan::mesh(5).test("deploy-layers", |lab| {
         let (workstation, _engines) = Workstation::with_containerd_store_on(lab, &["h2", "h3"])?;
-        workstation.run(SCRIPT)?;
+        workstation.run(SETUP)?;
+        for hosts in ["h1 h2 h3", "h3 h4", "h2 h3", "h2 h4"] {
+            workstation.run(&format!("set -- {hosts}{RELEASES}"))?;
+        }
         workstation.run(PULLED_BASE).map(drop)
     });
 }

@@ -89,6 +89,9 @@ FIRST='deploy: {update_config: {order: start-first}}'
 release 0 "$FIRST"; weave up; address=$(look_up h1 client)
 visit cached get $address
 
+# Docker's firewall drops bridged packets to this address for a moment as it removes the container.
+h2 "nft 'table ip moment { chain in { type filter hook prerouting priority raw; iifname weave ip daddr $address drop; }; }'"
+
 for number in 1 2; do
     # This request is only completed once the successor answers at the same address.
     within h1 client "{ printf 'GET / HTTP/1.0\r\n'; until wget -qO- $address | grep -q $number; do sleep 0.1; done; printf '\r\n'; } |
@@ -98,6 +101,7 @@ for number in 1 2; do
     wait $slow; is "$(tail -n 1 ../slow)" $((number - 1))
     is "$(h2 'docker ps -a --format {{.Names}}') $(look_up h1 client)" "shop-web-1 $address"
 done
+h2 'nft delete table ip moment'
 release broken "$FIRST"; fails weave up
 release 3; weave up
 

@@ -5,11 +5,9 @@
 //! up is left to [`crate::admission`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weave_common::Handover;
 use weave_container_net::ps;
 use weave_firewall::expose;
 use weave_host_net::bridge::{self, HOST_END, is_port};
@@ -41,7 +39,6 @@ struct PortState {
     /// The port's hairpin setting. It is remembered here, because a port loses it on leaving the
     /// bridge.
     hairpin: bool,
-    has_limit: bool,
     /// MAC address for which the bridge has a static entry at this port.
     pinned: Option<Mac>,
     /// Description of the port, if its container may send from further networks.
@@ -57,8 +54,6 @@ pub(crate) struct Ports {
     free: Option<FreeSources>,
     /// Input of [`handovers::find`], by interface index.
     marked: BTreeMap<u32, MarkedPort>,
-    /// Ports that share an address.
-    sharing: BTreeSet<u32>,
     /// Networks of the ports.
     pub(crate) isolation: Isolation,
     pub(crate) lease: LeaseGuard,
@@ -70,9 +65,13 @@ pub(crate) fn polling_interval(containers: usize) -> Duration {
     Duration::from_secs(containers as u64)
 }
 
-fn ports_of(handovers: &BTreeMap<IpAddr, Handover>) -> BTreeSet<u32> {
-    let pairs = handovers.values().map(|own| [own.giver, own.taker]);
-    pairs.flatten().collect()
+/// Tells the fast path whether a port has a bandwidth limit.
+fn set_limited(overlays: &mut Overlays, port: &Link) {
+    if let Some(datapath) = overlays.programs_mut()
+        && let Err(error) = datapath.set_limited(port.index, port.bandwidth().is_set())
+    {
+        tracing::warn!(%error, "cannot apply a bandwidth limit to the fast path");
+    }
 }
 
 /// Removes a deleted interface from the fast path.
@@ -87,7 +86,6 @@ impl PortState {
     fn new(name: &str) -> Self {
         Self {
             hairpin: name.starts_with(HOST_END),
-            has_limit: false,
             pinned: None,
             with_sources: None,
         }
@@ -145,7 +143,6 @@ impl Ports {
             on_deleted,
             free: None,
             marked: BTreeMap::new(),
-            sharing: BTreeSet::new(),
             isolation: Isolation::default(),
             lease: LeaseGuard::default(),
         }
@@ -157,45 +154,28 @@ impl Ports {
             .or_insert_with(|| PortState::new(name))
     }
 
-    /// Remembers the bandwidth limit and the marks of a port.
+    /// Remembers whether a port gives its addresses away.
     fn note(&mut self, link: &Link, port: &PortInfo) {
-        self.entry(link.index, &link.name).has_limit = link.bandwidth().is_set();
-
         let is_yielding = link.has_mark(DeviceMark::Yielding);
         self.marked.insert(link.index, (port.clone(), is_yielding));
     }
 
-    /// Tells the fast path whether it may bypass a port's queues and filters.
-    fn set_limited(&self, overlays: &mut Overlays, ifindex: u32) {
-        let is_limited = self.sharing.contains(&ifindex)
-            || self.by_index.get(&ifindex).is_some_and(|own| own.has_limit);
-
-        if let Some(datapath) = overlays.programs_mut()
-            && let Err(error) = datapath.set_limited(ifindex, is_limited)
-        {
-            tracing::warn!(%error, "cannot keep the fast path from bypassing a port");
-        }
-    }
-
     /// Makes the BPF programs steer the addresses that two ports share.
-    fn steer(&mut self, overlays: &mut Overlays) -> Result<(), DatapathError> {
-        let handovers = handovers::find(&self.marked);
-        let earlier = std::mem::replace(&mut self.sharing, ports_of(&handovers));
-        for ifindex in earlier.symmetric_difference(&self.sharing) {
-            self.set_limited(overlays, *ifindex);
-        }
-
+    fn steer(&self, overlays: &mut Overlays) -> Result<(), DatapathError> {
         let Ok(datapath) = overlays.port_programs() else {
             return Ok(());
         };
-        for (port, _) in self.sharing.iter().filter_map(|own| self.marked.get(own)) {
+
+        let handovers = handovers::find(&self.marked);
+        let sharing = handovers.values().flat_map(|own| [own.giver, own.taker]);
+        for (port, _) in sharing.filter_map(|ifindex| self.marked.get(&ifindex)) {
             datapath.isolate_port(&port.name, port.ifindex)?;
         }
         datapath.set_handovers(&handovers)
     }
 
     /// Like [`Self::steer`], for callers with nobody to tell. The next scan tries again.
-    fn steer_or_warn(&mut self, overlays: &mut Overlays) {
+    fn steer_or_warn(&self, overlays: &mut Overlays) {
         if let Err(error) = self.steer(overlays) {
             tracing::warn!(%error, "cannot steer an address that two containers share");
         }
@@ -339,7 +319,7 @@ impl Ports {
     ) -> Result<(), DatapathError> {
         let port = info(link);
         self.note(link, &port);
-        self.set_limited(overlays, link.index);
+        set_limited(overlays, link);
 
         let attached = self.attach_program(&host.config, overlays.programs_mut(), &port);
         let steered = self.steer(overlays);
@@ -468,7 +448,7 @@ impl Ports {
         self.steer_or_warn(overlays);
 
         for (port, link) in ports.iter().zip(present.values()) {
-            self.set_limited(overlays, link.index);
+            set_limited(overlays, link);
             let _logged = self.attach_program(&host.config, overlays.programs_mut(), port);
             self.pin_mac(host, link).await;
         }

@@ -349,8 +349,13 @@ impl AttachTransaction {
             () = cancelled => return Err(RequestError::Cancelled.into()),
         };
 
+        // Inheriting cannot be cancelled, which would leave an address taken but unrecorded.
+        if let Some(address) = request.inherits {
+            self.inherit_requested(&mut record, address, request.timeout)
+                .await?;
+        }
         // Docker identifies the container only after its plugin has allocated an address, so the
-        // predecessor's can only be added now. Cancelling this would leave one taken but unrecorded.
+        // predecessor's can only be added now.
         if self.is_described_now(&record) && !record.container.has_fixed_address {
             self.inherit_second(&mut record).await?;
         }

@@ -6,6 +6,8 @@
 //!
 //! After a failure, `AttachTransaction::undo` releases the addresses that were taken here.
 
+use std::time::Duration;
+
 use weave_netlink::NetError;
 use weave_types::address::{Address, Cidr, IpNetwork, ipv4};
 use weave_types::network::NetworkName;
@@ -47,10 +49,6 @@ impl AttachTransaction {
             } else {
                 self.take_again(record, address).await?;
             }
-        }
-
-        if let Some(address) = request.inherits {
-            self.inherit_requested(record, address).await?;
         }
 
         if record.addresses.is_empty() && self.port.is_none() && record.runtime != Runtime::Plugin {
@@ -218,11 +216,13 @@ impl AttachTransaction {
         Ok(())
     }
 
-    /// Adds an address that a container of the same service has, or that is free on any host.
-    async fn inherit_requested(
+    /// Adds an address that a container of the same service has, or that is free on any host. The
+    /// wait for another host ends after `timeout`.
+    pub(super) async fn inherit_requested(
         &self,
         record: &mut Record,
         address: IpNetwork,
+        timeout: Option<Duration>,
     ) -> Result<(), Error> {
         let state = &self.slot.state;
         let own = ipv4(&record.networks()).next();
@@ -247,7 +247,7 @@ impl AttachTransaction {
 
             let owner = ANONYMOUS.into();
             let claim = state.claim(&owner, cidr.into(), AddressLifetime::UntilReleased);
-            claim.await?;
+            Endpoints(state.clone()).within(timeout, claim).await?;
             self.second.lock().push(cidr.addr);
         }
 

@@ -117,11 +117,14 @@ impl<'a> Keeper<'a> {
     /// Ends the holds that `is_meant` selects. If the daemon fails to, their leases run out.
     async fn release_where(&self, is_meant: impl Fn(&String, &KeptHold) -> bool) -> Outcome {
         let mut holds = self.holds.lock().await;
-        let ended: Vec<_> = holds
-            .extract_if(.., |name, kept| is_meant(name, kept))
-            .collect();
+        let ended = holds.extract_if(.., |name, kept| is_meant(name, kept));
 
-        let requests = ended.iter().map(async |(name, _)| {
+        self.end_holds(ended.map(|(name, _)| name).collect()).await
+    }
+
+    /// Asks the daemon to end the holds of these services, all at once.
+    async fn end_holds(&self, names: Vec<String>) -> Outcome {
+        let requests = names.iter().map(async |name| {
             let service = self.service(name);
             self.ask(&ReleaseService { service }).await.map(drop)
         });
@@ -136,11 +139,8 @@ impl<'a> Keeper<'a> {
     pub async fn release_all(&self) -> Outcome {
         self.holds.lock().await.clear();
 
-        for name in self.replicas().await?.held {
-            let service = self.service(&name);
-            self.ask(&ReleaseService { service }).await?;
-        }
-        Ok(())
+        let held = self.replicas().await?.held;
+        self.end_holds(Vec::from_iter(held)).await
     }
 
     /// Waits for the services that have been started to serve, and ends the other holds.

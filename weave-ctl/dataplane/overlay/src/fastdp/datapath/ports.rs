@@ -156,8 +156,8 @@ impl Datapath {
         !self.maps.handovers.written().is_empty()
     }
 
-    /// Sets the addresses that two containers share. Their ports must be [isolated](Self::isolate_port)
-    /// and [limited](Self::set_limited).
+    /// Sets the addresses that two containers share. Their ports must be
+    /// [isolated](Self::isolate_port).
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be updated.
@@ -172,7 +172,7 @@ impl Datapath {
     }
 
     /// Sets whether the fast path must leave a container's frames to the bridge, so that they pass the
-    /// queues of a bandwidth limit or the filter of a handover.
+    /// queues of a bandwidth limit.
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be read or updated.
