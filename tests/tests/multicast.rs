@@ -517,6 +517,35 @@ fn a_sandbox_joins_groups_but_no_container_hears_its_igmp_and_mld() {
         });
 }
 
+/// Like [`wait_stream`], but fails if it takes half a minute. The daemon reads all groups once a
+/// minute, so a test needs several rounds.
+fn wait_briefly(from: &Container, group: IpAddr, listener: &UdpSocket) -> Result<()> {
+    let start = Instant::now();
+    wait_stream(from, group, listener)?;
+
+    let waited = start.elapsed();
+    ensure!(waited.as_secs() < 30, "{group} has taken {waited:?}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn reports_are_heard_on_a_host_that_has_an_address_for_services() {
+    Plan::mesh(1).trusted().dual_stack().test("mcbar", |lab| {
+        let host = lab.host(1)?;
+        host.launch(&[])?;
+        host.weave(&["expose", "--for-services"])?.ok()?;
+        let ends = [host.endpoint("sender")?, host.endpoint("server")?];
+        let [sender, server] = ends.each_ref().map(|end| &end.container);
+
+        for group in GROUPS.repeat(2) {
+            wait_spread(lab, &ends, group, "", "-")?;
+            wait_briefly(sender, group, &join(server, group)?)?;
+        }
+        Ok(())
+    });
+}
+
 #[test]
 #[ignore = "needs root"]
 fn a_listener_whose_reports_are_lost_does_not_wait_a_minute() {
@@ -526,14 +555,6 @@ fn a_listener_whose_reports_are_lost_does_not_wait_a_minute() {
         let ends = [host.endpoint("sender")?, host.endpoint("server")?];
         let [sender, server] = ends.each_ref().map(|end| &end.container);
 
-        // The daemon reads all groups once a minute, which is too late for one of the rounds.
-        let wait_briefly = |group, listener: &UdpSocket| {
-            let start = Instant::now();
-            wait_stream(sender, group, listener)?;
-            ensure!(start.elapsed() < Duration::from_secs(30), "{group} has taken {:?}", start.elapsed());
-            Ok(())
-        };
-
         // A server restarts. Its kernel sends each report once, so that none is still to come.
         netns::run_in(server.netns(), &["sysctl", "net.ipv4.igmp_qrv=1"])?.ok()?;
         let lose = "table ip lossy { chain out { type filter hook output priority 0; ip protocol igmp drop; }; }";
@@ -542,7 +563,7 @@ fn a_listener_whose_reports_are_lost_does_not_wait_a_minute() {
             wait_spread(lab, &ends, group, "", "-")?;
 
             netns::run_in(server.netns(), &["nft", lose])?.ok()?;
-            wait_briefly(group, &join(server, group)?)?;
+            wait_briefly(sender, group, &join(server, group)?)?;
             netns::run_in(server.netns(), &["nft", "delete table ip lossy"])?.ok()?;
         }
 
@@ -552,6 +573,6 @@ fn a_listener_whose_reports_are_lost_does_not_wait_a_minute() {
         wait_stream(sender, OTHER_GROUP, &join(server, OTHER_GROUP)?)?;
         wait_spread(lab, &ends, OTHER_GROUP, "", "-")?;
         host.attach(server, &["--label=app=server", "--label=weave.egress="])?;
-        wait_briefly(OTHER_GROUP, &join(server, OTHER_GROUP)?)
+        wait_briefly(sender, OTHER_GROUP, &join(server, OTHER_GROUP)?)
     });
 }

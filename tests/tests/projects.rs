@@ -150,7 +150,6 @@ fn two_projects_keep_their_names_apart() {
         let stopped = "cd wiki; docker compose up -d --no-deps --force-recreate api; docker compose stop api";
         sh(&engine1, stopped)?;
         wait_answer(&engine1, &wiki_web, "api", &[])?;
-        let shop_db = address(&engine2, &up(&engine2, "shop", "db")?, "weave")?;
 
         // A container without a project does not come before the client's project.
         engine2.run("db", "weave")?;
@@ -159,7 +158,9 @@ fn two_projects_keep_their_names_apart() {
 
         // Compose renames the old container, and removes it only after it has started the new one.
         sh(&engine2, "cd shop; docker compose up -d --no-deps --force-recreate db")?;
-        wait_answer(&engine1, &shop_web, "db", &[address(&engine2, &up(&engine2, "shop", "db")?, "weave")?])?;
+        let successor = address(&engine2, &up(&engine2, "shop", "db")?, "weave")?;
+        engine1.wait_ping(&shop_web, successor)?;
+        wait_answer(&engine1, &shop_web, "db", &[shop_db])?;
         engine1.wait_ping(&shop_web, shop_db)
     });
 }

@@ -129,6 +129,9 @@ pub fn marking_script(
 /// Another program's mark may select a route and must be kept, so `vouch` gives such a frame the
 /// source `GROUP_SOURCE` instead. `input` selects frames by their source network, because not every
 /// kernel can match the name of the bridge there.
+///
+/// IGMP and MLD are not marked, because that changes the source MAC address, by which the daemon
+/// recognises a container's reports. Its socket gets them before the filter does.
 fn marking_chains(
     bridges: &GatewayBridges,
     exposed: &[ExposedAddress],
@@ -164,6 +167,8 @@ fn marking_chains(
         }}
         chain input {{
             type filter hook input priority 300; policy accept;
+            ip protocol igmp return
+            ip6 daddr ff00::/8 ip6 nexthdr 0 return
             {select_sources}
         }}
         "#
