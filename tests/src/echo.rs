@@ -2,12 +2,14 @@
 //! client for it.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::mem::MaybeUninit;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use socket2::SockRef;
 
 use crate::lab::netns;
 use crate::process::{LIMIT, wait_for};
@@ -59,7 +61,10 @@ impl Server {
         });
 
         let datagrams = thread::spawn(move || {
-            while let Ok((_, client)) = udp.recv_from(&mut [0]) {
+            // After a shutdown there is no sender, at which `UdpSocket::recv_from` would panic.
+            while let Ok((_, sender)) = SockRef::from(&udp).recv_from(&mut [MaybeUninit::uninit()])
+                && let Some(client) = sender.as_socket()
+            {
                 let _ = udp.send_to(&answer(client), client);
             }
         });
@@ -74,7 +79,7 @@ impl Drop for Server {
     fn drop(&mut self) {
         for (socket, thread) in self.0.drain(..) {
             // SAFETY: the descriptor is open. The call makes the thread's `accept` or `recv_from`
-            // fail.
+            // return.
             unsafe { libc::shutdown(socket.as_raw_fd(), libc::SHUT_RDWR) };
             let _ = thread.join();
         }

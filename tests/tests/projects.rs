@@ -260,6 +260,57 @@ fn a_container_gets_the_address_of_the_one_that_it_replaces() {
     });
 }
 
+/// Creates `crashing`, which runs dockerd so that the file `crash` kills it as it removes an endpoint:
+/// after it has forgotten the endpoint, and before it deletes the veth and releases the address.
+const CRASHING_DOCKER: &str = r#"
+mkdir shim
+cat >shim/iptables <<END
+#!/bin/sh
+case "\$*" in *'-t raw -D'*) rm $PWD/crash 2>/dev/null && kill -KILL \$PPID;; esac
+exec $(command -v iptables) "\$@"
+END
+printf '#!/bin/sh\nPATH=%s/shim:$PATH exec "$@"\n' $PWD >crashing
+chmod +x shim/iptables crashing
+"#;
+
+#[test]
+#[ignore = "needs root, Docker 28"]
+fn an_endpoint_that_a_dying_docker_leaves_behind_is_removed() {
+    Plan::members(1).test("abandoned", |lab: &Lab| {
+        let mut engine = Engine::start(lab.host(1)?)?;
+        engine.launch(&["--resolv-conf=/dev/null"])?;
+        sh(&engine, CRASHING_DOCKER)?;
+        let crashing = directory(engine.host())?.join("crashing");
+        let crashing = crashing.display().to_string();
+        engine.stop_dockerd()?;
+        engine.start_dockerd_through(&crashing, &[])?;
+
+        sh(&engine, "weave-ctl network create shop")?;
+        engine.run("web", "shop")?;
+        let lasting = wait_address(&engine, "web")?;
+        let crash = |engine: &mut Engine<'_>| {
+            sh(engine, "touch crash; docker kill web || true")?;
+            wait_for("the crash", LIMIT, || {
+                sh(engine, "test ! -e crash && ! docker ps").map(Some)
+            })?;
+            engine.start_dockerd_through(&crashing, &[])
+        };
+
+        // The next run takes over the address, and has no other in WeaveDNS.
+        crash(&mut engine)?;
+        sh(&engine, "docker start web")?;
+        engine.run("client", "shop")?;
+        wait_answer(&engine, "client", "web", &[lasting])?;
+        engine.wait_ping("client", lasting)?;
+
+        // Without a next run, the port goes too.
+        crash(&mut engine)?;
+        wait_for("the removal of the port", LIMIT, || {
+            sh(&engine, "! ip link | grep vethwl").map(|_| Some(()))
+        })
+    });
+}
+
 #[test]
 #[ignore = "needs root"]
 fn a_waiting_address_is_given_away_if_no_other_is_free() {

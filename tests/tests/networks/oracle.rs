@@ -207,8 +207,9 @@ fn check(
         weave().context(stage)?;
         for scenario in batch {
             wait_agreement(&bridges, weave, scenario).with_context(|| {
+                let names = cluster[0].sh("weave-ctl status dns").unwrap_or_default();
                 format!(
-                    "{SEEDS_VARIABLE}={} fails {stage}:\n{scenario}",
+                    "{SEEDS_VARIABLE}={} fails {stage}:\n{scenario}\n{names}",
                     scenario.seed
                 )
             })?;

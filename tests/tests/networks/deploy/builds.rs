@@ -64,7 +64,8 @@ is "$(of h2 web) $(within h1 web 'cat /id')" "$web $(within h2 web 'cat /id')"
 fn each_image_that_a_service_starts_from_mounts_or_runs_is_that_of_the_release() {
     story(
         "deploy-bases",
-        &[r#"
+        &[
+            r#"
 compose 5 here h1 h2
 project <<'END'
 services:
@@ -88,11 +89,13 @@ echo 2 >page; weave up; said 'images of volumes or hooks'; runs '2 2 2 1'
 echo 2 >hook; weave up; runs '2 2 2 2'
 
 h2 'docker image prune -f'; weave rollback 2; runs '2 2 1 1'
-
-# Compose writes its version into the images that it builds.
+"#,
+            // Compose writes its version into the images that it builds.
+            r#"
 echo 1 | tee page hook; sed -i /pre_start/d compose.yaml; weave up; before=$(h1 'docker ps -q'; h2 'docker ps -q')
 compose 2 here; weave up; is "$(h1 'docker ps -q'; h2 'docker ps -q')" "$(echo $before)"
-"#],
+"#,
+        ],
     );
 }
 

@@ -3,12 +3,14 @@
 //!
 //! The kernel deletes a port together with its container's network namespace. So if a record's port
 //! is missing but the namespace still exists, the interface is restored. If the namespace is gone
-//! too, the container has ended.
+//! too, the container has ended. The same holds if Docker has taken its veth back, but then died
+//! before deleting it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use weave_container_net::{container, docker_veth, namespaces};
+use weave_types::address::ipv4;
 
 use crate::{EndpointSlot, Endpoints, Error, InterfaceRequest, Record, Runtime};
 
@@ -45,6 +47,11 @@ impl MissingContainers {
         self.current.insert(name, since);
         since.elapsed() >= limit
     }
+}
+
+/// Returns a key of [`MissingContainers`].
+fn run_of(record: &Record) -> String {
+    format!("{} {:?}", record.key(), record.interface.mac)
 }
 
 /// Returns how long the port of a running container has to be missing before it is restored.
@@ -124,6 +131,19 @@ impl Endpoints {
     async fn check_records(&self, missing: &mut MissingContainers) -> Result<(), Error> {
         let links = self.0.nl.links().await?;
         let ports: BTreeMap<_, _> = links.iter().map(|link| (&link.name, link)).collect();
+
+        let abandoned = self.0.select(|record| {
+            let port = ports.get(&record.port).filter(|port| record.has(port));
+            record.runtime == Runtime::Plugin
+                && port.is_some_and(|port| port.peer_nsid.is_none())
+                && record.container.is_lost()
+        });
+        for record in abandoned {
+            if missing.has_lasted(run_of(&record), GRACE) {
+                self.remove_abandoned(&record).await?;
+            }
+        }
+
         let without_port = self.0.select(|record| {
             !record.port.is_empty() && !ports.get(&record.port).is_some_and(|port| record.has(port))
         });
@@ -142,7 +162,7 @@ impl Endpoints {
                 continue;
             };
 
-            let run = format!("{} {:?}", slot.key, record.interface.mac);
+            let run = run_of(&record);
             if let Some(namespace) = &record.container.namespace
                 && namespace.open().await?.is_some()
             {
@@ -166,6 +186,21 @@ impl Endpoints {
         }
 
         Ok(())
+    }
+
+    /// Removes the plugin's interface of an ended container in Docker's place, unless a request is
+    /// working on it or has replaced it.
+    pub(crate) async fn remove_abandoned(&self, ended: &Record) -> Result<(), Error> {
+        let slot = self.try_lock(ended.key());
+        let Some(slot) = slot.filter(|slot| slot.record().as_ref() == Some(ended)) else {
+            return Ok(());
+        };
+
+        slot.detach(None).await?;
+        match ipv4(ended.own_ipv4().as_slice()).next() {
+            Some(own) => self.0.release_unless_kept(own.addr, "").await,
+            None => Ok(()),
+        }
     }
 
     /// Checks the owners that have addresses but no record. These exist if the daemon was killed

@@ -168,14 +168,16 @@ impl EndpointSlot {
                 .map(|addr| control.release(owner, addr)),
         );
 
+        // Removing names fails only if the disk does. Releasing the addresses then fails too, so
+        // that error is enough.
+        tokio::join!(names, addresses).1?;
+
+        // The container's next run may take these at once, so their names must be gone by now.
         for second in ipv4(record.map_or(&[][..], |record| &record.inherited)).collect::<Vec<_>>() {
             self.state
                 .release_unless_kept(second.addr, &self.key)
                 .await?;
         }
-
-        // Removing names fails only if the disk does. Releasing the addresses then fails too, so
-        // that error is enough.
-        Ok(tokio::join!(names, addresses).1.map(drop)?)
+        Ok(())
     }
 }

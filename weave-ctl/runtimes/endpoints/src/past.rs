@@ -375,6 +375,13 @@ impl Endpoints {
         });
         for ended in unnoticed {
             state.remember(&ended).await;
+
+            // The record still has the addresses, and Docker may never come to remove it.
+            if ended.runtime == Runtime::Plugin
+                && let Err(error) = self.remove_abandoned(&ended).await
+            {
+                tracing::info!(%error, port = ended.port, "cannot remove an ended container's interface");
+            }
         }
 
         let all = state.past.lock();

@@ -90,6 +90,8 @@ struct MapLayout {
     value: usize,
     /// Capacity of the map; `None` if it depends on `--max-containers`.
     max_entries: Option<u32>,
+    /// Whether the other maps stay valid if this one is missing, and starts empty.
+    is_optional: bool,
 }
 
 impl MapLayout {
@@ -108,6 +110,14 @@ impl MapLayout {
             key,
             value,
             max_entries: None,
+            is_optional: false,
+        }
+    }
+
+    const fn optional(self) -> Self {
+        Self {
+            is_optional: true,
+            ..self
         }
     }
 
@@ -116,7 +126,7 @@ impl MapLayout {
         MapData::from_pin(maps.join(self.name)).and_then(|map| map.info())
     }
 
-    /// Returns whether the pinned map exists and has this layout.
+    /// Returns whether the pinned map has this layout, or is missing and optional.
     fn matches_pin(&self, maps: &Path) -> Result<bool, LoadError> {
         let path = maps.join(self.name);
         let failed = |error| LoadError::Pins {
@@ -124,7 +134,7 @@ impl MapLayout {
             error,
         };
         if !path.try_exists().map_err(failed)? {
-            return Ok(false);
+            return Ok(self.is_optional);
         }
 
         let info = self.pinned_info(maps);
@@ -163,7 +173,7 @@ const MAPS: [MapLayout; 23] = [
     MapLayout::of::<u32, PortSources>("SOURCES", MAX_SOURCES),
     MapLayout::of::<u32, RefusedFrame>("REFUSED", MAX_SOURCES),
     MapLayout::of::<u32, [[u8; 6]; 2]>("SUBSTITUTES", MAX_SOURCES),
-    MapLayout::of::<Ipv6, Handover>("HANDOVERS", MAX_SOURCES),
+    MapLayout::of::<Ipv6, Handover>("HANDOVERS", MAX_SOURCES).optional(),
     MapLayout::of::<u32, u32>("LIMITED", MAX_SOURCES),
     MapLayout::of::<Key<Ipv6>, NetworkId>("SUBNETS", MAX_SUBNETS),
     MapLayout::of::<NetworkMemberKey, u32>("MEMBERS", MAX_MEMBERS),

@@ -12,6 +12,10 @@ fn pinned_maps_with_another_layout_are_not_reused() {
     let again = loader::load(&dir, loader::HostNat::Off, 1024).unwrap();
     assert!(again.adopted, "same version: state is kept");
 
+    std::fs::remove_file(loader::maps_dir(&dir).join("HANDOVERS")).unwrap();
+    let extended = loader::load(&dir, loader::HostNat::Off, 1024).unwrap();
+    assert!(extended.adopted, "a build with fewer maps: state is kept");
+
     // Simulates another layout: the map SENDERS is pinned under the name PEERS.
     let pin = loader::maps_dir(&dir).join("PEERS");
     std::fs::remove_file(&pin).unwrap();
