@@ -154,6 +154,9 @@ fn changes_of_the_maps_apply_to_the_next_packet() {
             fixture.set_remote_mac(LOCAL_MAC, OTHER_ID)
         }),
         ("limited", Fixture::limit_port),
+        ("handover", |fixture| {
+            fixture.change_config(|config| config.flags |= Config::HANDS_OVER)
+        }),
     ];
 
     let config = fixture.maps.config().unwrap();
