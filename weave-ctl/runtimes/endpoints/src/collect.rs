@@ -189,12 +189,17 @@ impl Endpoints {
     }
 
     /// Removes the plugin's interface of an ended container in Docker's place, unless a request is
-    /// working on it or has replaced it.
+    /// working on it or has replaced it, or its port still leads into a namespace.
     pub(crate) async fn remove_abandoned(&self, ended: &Record) -> Result<(), Error> {
         let slot = self.try_lock(ended.key());
         let Some(slot) = slot.filter(|slot| slot.record().as_ref() == Some(ended)) else {
             return Ok(());
         };
+
+        let port = slot.port().await?;
+        if port.is_some_and(|port| port.peer_nsid.is_some()) {
+            return Ok(());
+        }
 
         slot.detach(None).await?;
         match ipv4(ended.own_ipv4().as_slice()).next() {
